@@ -62,8 +62,6 @@ weida_bridge::metrics! {
         "User properties removed for their reserved names, at a listener or broker.";
     SESSION_LOST: Counter "mqtt_bridge_session_lost_total" ["broker"]
         "Reconnects at which the broker had lost the session.";
-    BAD_PROPERTIES: Counter "mqtt_bridge_bad_properties_total" ["broker"]
-        "Invalid properties that were left out of forwarded messages.";
     ECHOES: Counter "mqtt_bridge_echoes_total" ["broker"]
         "The gateway's own messages that an MQTT 3.1.1 broker sent back.";
     RETAINED_KNOWN: Counter "mqtt_bridge_retained_known_total" ["broker"]

@@ -166,7 +166,7 @@ impl BrokerEndpoints {
             && self
                 .replies_subscription
                 .is_some_and(|id| !ids.contains(&id));
-        if !is_for_route && incoming.skipped_bytes.is_none() && !self.requests.on_reply(publish) {
+        if !is_for_route && incoming.defect.is_none() && !self.requests.on_reply(publish) {
             self.metrics.late_reply.add(1);
         }
         Disposition::Accepted.into()
@@ -209,6 +209,11 @@ impl BrokerEndpoints {
     ) {
         self.sinks
             .complete(pending, outcome, reason, &mut self.requests);
+    }
+
+    /// Returns a delivery to its route after a disconnect that it did not cause.
+    pub(crate) fn interrupt(&mut self, pending: &PendingDelivery) {
+        self.sinks.interrupt(pending);
     }
 
     /// Returns whether no message or request is in progress.

@@ -42,7 +42,7 @@ pub use names::{MQTT, RESERVED_TOPICS};
 pub(crate) use replies::PendingReplies;
 pub(crate) use resend::RetainedResenders;
 pub(crate) use sink::{PendingDelivery, outcome_of};
-pub(crate) use source::{IncomingPublish, RoutingResult};
+pub(crate) use source::{IncomingPublish, PublishDefect, RoutingResult};
 
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::{RouteId, RouteTableError};

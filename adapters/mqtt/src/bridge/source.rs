@@ -36,7 +36,7 @@ use super::sink::RouteWaker;
 use crate::client::{
     Broker, BrokerSource, Disposition, Novelty, SubscriptionStatus, subscription_id,
 };
-use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
+use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
 
 /// Maximum size of a route's backlog, in bytes. Further messages are left unacknowledged, so that
 /// the broker redelivers them.
@@ -50,13 +50,49 @@ const MAX_BLOCK_EXCLUSIVE: Duration = Duration::from_secs(1);
 /// How long at-most-once messages may suspend reading if other routes use the connection.
 const MAX_BLOCK_SHARED: Duration = Duration::from_millis(250);
 
+/// The reason why a message from the broker is dead-lettered as it arrives.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PublishDefect {
+    /// The payload, of this size, was too large to be read.
+    Skipped(usize),
+    /// The packet breaks the protocol's rules.
+    Malformed(Violation),
+}
+
+impl PublishDefect {
+    fn describe(self, max_message_bytes: usize) -> (DropCause, String) {
+        match self {
+            Self::Skipped(bytes) => {
+                let reason = too_large(bytes, max_message_bytes) + " and was not kept";
+                (DropCause::TooLarge, reason)
+            }
+            Self::Malformed(violation) => {
+                let cause = match violation {
+                    Violation::TopicWildcard
+                    | Violation::EmptyTopic
+                    | Violation::TopicAliasRange { .. }
+                    | Violation::TopicAliasUnknown { .. } => DropCause::BadName,
+                    _ => DropCause::BadPayload,
+                };
+                (
+                    cause,
+                    format!("the broker sent an invalid PUBLISH: {violation}"),
+                )
+            }
+        }
+    }
+}
+
+fn too_large(bytes: usize, limit: usize) -> String {
+    format!("the payload of {bytes} bytes exceeds max_message_bytes ({limit})")
+}
+
 /// A message from the broker.
 pub(crate) struct IncomingPublish<'a> {
     pub(crate) publish: &'a Publish,
     /// `None` at QoS 0.
     pub(crate) tag: Option<AckTag>,
-    /// The size of the payload, if it was too large to be read.
-    pub(crate) skipped_bytes: Option<usize>,
+    pub(crate) defect: Option<PublishDefect>,
     /// The loop markers to restore, if this is the gateway's own message coming back from an MQTT
     /// 3.1.1 broker, which cannot carry them.
     pub(crate) via: Option<Via>,
@@ -296,14 +332,14 @@ impl BrokerRouteSource {
         if let Some(via) = &incoming.via {
             envelope.via = via.clone();
         }
-        let limit = route.max_message_bytes;
-        let bytes = incoming.skipped_bytes.unwrap_or(publish.payload.len());
-        if bytes > limit || incoming.skipped_bytes.is_some() {
-            let note = incoming.skipped_bytes.map_or("", |_| " and was not kept");
-            let reason =
-                format!("the payload of {bytes} bytes exceeds max_message_bytes ({limit}){note}");
-            let cause = DropCause::TooLarge;
+        let (bytes, limit) = (publish.payload.len(), route.max_message_bytes);
+        if let Some(defect) = incoming.defect {
+            let (cause, reason) = defect.describe(limit);
             self.handle.reject(tag, envelope, cause, reason);
+        } else if bytes > limit {
+            let reason = too_large(bytes, limit);
+            self.handle
+                .reject(tag, envelope, DropCause::TooLarge, reason);
         } else if let Err(error) = filled {
             let cause = DropCause::HeadersTooLarge;
             self.handle.reject(tag, envelope, cause, error.to_string());
@@ -590,6 +626,19 @@ impl BrokerSources {
         let is_duplicate = self.find_routes(incoming.publish);
         if is_duplicate && self.matches.is_empty() {
             return Disposition::Accepted.into();
+        }
+        if self.matches.is_empty() && matches!(incoming.defect, Some(PublishDefect::Malformed(_))) {
+            // Its topic may be unknown, or may have been changed so that it matches no filter.
+            let mut ids = incoming
+                .publish
+                .properties
+                .subscription_ids
+                .as_slice()
+                .iter();
+            match ids.find_map(|id| self.by_subscription.get(id)) {
+                Some(routes) => self.matches.extend(routes),
+                None => self.matches.extend(self.orphan_route()),
+            }
         }
         self.shared.unsent_replies = unsent_replies;
         let mut routed = RoutingResult::from(Disposition::Unmatched);

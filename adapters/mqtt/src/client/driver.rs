@@ -22,6 +22,7 @@ use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
 use super::subscriptions::{BrokerSubscriber, SubscriberOptions, SubscriptionStatus};
+use crate::bridge::PublishDefect;
 use crate::codec::{Packet, PacketType, ReasonCode, Suback};
 use crate::config::QosCap;
 use crate::io::{ReadBuffer, WriteBuffer};
@@ -316,6 +317,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         let packet = match &event {
             ServerEvent::Publish(_)
             | ServerEvent::TooLarge { .. }
+            | ServerEvent::Malformed { .. }
             | ServerEvent::Duplicate { .. } => PacketType::Publish,
             ServerEvent::Release(_) => PacketType::PubRel,
             ServerEvent::Acknowledged(packet, _) => *packet,
@@ -336,7 +338,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 publish,
                 payload_bytes,
             } => {
-                self.on_publish(publish, Some(payload_bytes));
+                self.on_publish(publish, Some(PublishDefect::Skipped(payload_bytes)));
+                Ok(())
+            }
+            ServerEvent::Malformed { publish, violation } => {
+                self.on_publish(publish, Some(PublishDefect::Malformed(violation)));
                 Ok(())
             }
             ServerEvent::Duplicate { packet_id, qos } => self.on_repeated(packet_id, qos),

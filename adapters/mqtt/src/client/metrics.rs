@@ -16,8 +16,6 @@ pub struct BrokerMetrics {
     pub status: BrokerStatus,
     /// Sessions that the broker had lost at a reconnect.
     pub session_lost: Counter,
-    /// Invalid properties that were left out of a forwarded message.
-    pub bad_properties: Counter,
     /// The gateway's own messages that an MQTT 3.1.1 broker sent back.
     pub echoes: Counter,
     /// Retained messages that had already been forwarded.
@@ -33,7 +31,6 @@ impl BrokerMetrics {
             traffic: Traffic::new(&scope),
             status: cx.status.clone(),
             session_lost: Counter::new(&scope, &metrics::SESSION_LOST, &[]),
-            bad_properties: Counter::new(&scope, &metrics::BAD_PROPERTIES, &[]),
             echoes: Counter::new(&scope, &metrics::ECHOES, &[]),
             retained_known: Counter::new(&scope, &metrics::RETAINED_KNOWN, &[]),
             unmatched_acks: Counter::new(&scope, &metrics::UNMATCHED_ACKS, &[]),

@@ -5,6 +5,7 @@ mod dialects;
 mod filter_lists;
 mod limits;
 mod loops;
+mod malformed;
 mod outages;
 mod peer;
 mod reload;

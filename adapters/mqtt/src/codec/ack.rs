@@ -127,14 +127,20 @@ pub(super) fn read_reason(
     context: &DecodeContext,
 ) -> Result<ReasonCode, Violation> {
     let code = reader.u8()?;
-    ReasonCode::from_code(code)
-        .filter(|reason| {
-            // Mosquitto rejects messages above `message_size_limit` with this code.
-            let is_tolerated = *reason == ReasonCode::PacketTooLarge
-                && matches!(packet, PacketType::PubAck | PacketType::PubRec)
-                && context.sender() == super::Role::Server
-                && !reader.is_strict();
-            is_tolerated || reason.is_valid_in(packet, context.sender())
-        })
+    let reason = ReasonCode::from_code(code);
+    // Brokers send errors that the standard does not list for the packet. Mosquitto rejects a
+    // message above `message_size_limit` with Packet Too Large.
+    if code >= ReasonCode::UnspecifiedError.code()
+        && matches!(
+            packet,
+            PacketType::PubAck | PacketType::PubRec | PacketType::Disconnect
+        )
+        && context.sender() == super::Role::Server
+        && !reader.is_strict()
+    {
+        return Ok(reason.unwrap_or(ReasonCode::UnspecifiedError));
+    }
+    reason
+        .filter(|reason| reason.is_valid_in(packet, context.sender()))
         .ok_or(Violation::AckCode { packet, code })
 }

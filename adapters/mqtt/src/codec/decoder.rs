@@ -1,12 +1,13 @@
 //! Incremental packet decoder.
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 use super::fixed_header::{legacy_flags, parse_first_byte};
 use super::reader::{DecodeContext, Reader};
 use super::{
-    Ack, Auth, Connack, Connect, Disconnect, Limits, Packet, PacketId, PacketType, Publish,
-    ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version, Violation, ping, varint,
+    Ack, Auth, Connack, Connect, Disconnect, Limits, MalformedPublish, Packet, PacketId,
+    PacketType, Publish, ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version,
+    Violation, ping, varint,
 };
 
 /// The largest packet other than PUBLISH that a server accepts, whatever its limit for messages.
@@ -57,6 +58,8 @@ pub struct Decoder {
     reply_version: Option<Version>,
     /// Whether the client uses MQTT 3.1.
     legacy: bool,
+    /// The flags and body of the PUBLISH that a client failed to decode.
+    failed_publish: Option<(u8, Bytes)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +79,7 @@ impl Decoder {
             limits,
             phase: Phase::Handshake,
             reply_version: None,
+            failed_publish: None,
             legacy: false,
         }
     }
@@ -88,6 +92,7 @@ impl Decoder {
             limits,
             phase: Phase::Open(version),
             reply_version: Some(version),
+            failed_publish: None,
             legacy: false,
         }
     }
@@ -118,6 +123,15 @@ impl Decoder {
                 decoded
             }
         }
+    }
+
+    /// Continues after an error in a PUBLISH from a server, and returns that packet. Returns `None`
+    /// if the error was elsewhere, or if the packet cannot be acknowledged.
+    pub(crate) fn recover(&mut self) -> Option<MalformedPublish> {
+        let ((flags, body), version) = self.failed_publish.take().zip(self.reply_version)?;
+        let malformed = MalformedPublish::read(flags, body, version)?;
+        self.phase = Phase::Open(version);
+        Some(malformed)
     }
 
     /// Returns the connection's protocol version, once it is known.
@@ -213,7 +227,7 @@ impl Decoder {
         &mut self,
         packet: PacketType,
         flags: u8,
-        reader: Reader,
+        mut reader: Reader,
     ) -> Result<Packet, Violation> {
         let Phase::Open(version) = self.phase else {
             return self.decode_connect(reader);
@@ -224,7 +238,15 @@ impl Decoder {
         };
         let context = &context;
         Ok(match packet {
-            PacketType::Publish => Packet::Publish(Publish::decode(flags, reader, context)?),
+            PacketType::Publish => match Publish::decode(flags, &mut reader, context) {
+                Ok(publish) => Packet::Publish(publish),
+                Err(violation) => {
+                    if self.role == Role::Client {
+                        self.failed_publish = Some((flags, reader.into_frame()));
+                    }
+                    return Err(violation);
+                }
+            },
             PacketType::PubAck => Packet::PubAck(Ack::decode(packet, reader, context)?),
             PacketType::PubRec => Packet::PubRec(Ack::decode(packet, reader, context)?),
             PacketType::PubRel => Packet::PubRel(Ack::decode(packet, reader, context)?),

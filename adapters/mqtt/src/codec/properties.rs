@@ -288,30 +288,6 @@ impl MessageProperties {
         Ok(())
     }
 
-    /// Like [`read`](Self::read), but drops an invalid value and returns `false` instead of
-    /// failing.
-    ///
-    /// Some brokers forward invalid properties, and disconnecting would only cause a redelivery.
-    pub(super) fn read_lenient(
-        &mut self,
-        property: PropertyId,
-        reader: &mut Reader,
-    ) -> Result<bool, Violation> {
-        match property {
-            PropertyId::PayloadFormatIndicator => {
-                let value = reader.u8()?;
-                self.payload_is_utf8 = (value < 2).then_some(value == 1);
-                Ok(value < 2)
-            }
-            PropertyId::ResponseTopic => {
-                let topic = TopicName::from_text(reader.text()?).ok();
-                self.response_topic = topic.filter(|topic| !topic.is_empty());
-                Ok(self.response_topic.is_some())
-            }
-            _ => self.read(property, reader).map(|()| true),
-        }
-    }
-
     /// Writes the properties, with `expiry_secs` as the Message Expiry Interval.
     pub(super) fn write<S: ByteSink + ?Sized>(&self, expiry_secs: Option<u32>, sink: &mut S) {
         if let Some(utf8) = self.payload_is_utf8 {

@@ -40,7 +40,7 @@ impl Publish {
     #[inline]
     pub(super) fn decode(
         flags: u8,
-        mut reader: Reader,
+        reader: &mut Reader,
         context: &DecodeContext,
     ) -> Result<Self, Violation> {
         let qos = QoS::from_bits((flags >> 1) & 0b11).ok_or(Violation::PublishQos3)?;
@@ -53,7 +53,7 @@ impl Publish {
             QoS::AtMostOnce => None,
             QoS::AtLeastOnce | QoS::ExactlyOnce => Some(reader.packet_id(PacketType::Publish)?),
         };
-        let properties = PublishProperties::decode(&mut reader, context)?;
+        let properties = PublishProperties::decode(reader, context)?;
         if topic.is_empty() && properties.topic_alias.is_none() {
             return Err(Violation::EmptyTopic);
         }
@@ -64,7 +64,7 @@ impl Publish {
             topic,
             packet_id,
             properties,
-            payload: reader.into_rest(),
+            payload: reader.take_rest(),
         })
     }
 }
@@ -80,8 +80,6 @@ pub struct PublishProperties {
     pub subscription_ids: SubscriptionIds,
     /// Message properties, which are forwarded to subscribers.
     pub message: BoxedProperties,
-    /// Number of invalid properties from a server that were dropped during decoding.
-    pub dropped_properties: u8,
 }
 
 impl PublishProperties {
@@ -113,12 +111,6 @@ impl PublishProperties {
                     let id =
                         SubscriptionId::new(value).ok_or(Violation::PropertyValue { property })?;
                     decoded.subscription_ids.push(id);
-                    Ok(())
-                }
-                _ if context.role == Role::Client && !reader.is_strict() => {
-                    let valid = decoded.message.read_lenient(property, reader)?;
-                    decoded.dropped_properties =
-                        decoded.dropped_properties.saturating_add(u8::from(!valid));
                     Ok(())
                 }
                 _ => decoded.message.read(property, reader),

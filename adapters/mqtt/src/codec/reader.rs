@@ -185,11 +185,17 @@ impl Reader {
 
     /// Returns the remaining bytes without cloning the frame.
     #[inline]
-    pub(super) fn into_rest(mut self) -> Bytes {
+    pub(super) fn take_rest(&mut self) -> Bytes {
         if self.is_empty() {
             return Bytes::new();
         }
         self.frame.advance(self.position);
+        self.position = self.end;
+        std::mem::take(&mut self.frame)
+    }
+
+    /// Returns the whole frame.
+    pub(super) fn into_frame(self) -> Bytes {
         self.frame
     }
 

@@ -47,11 +47,11 @@ impl Suback {
 
 /// Decodes the rest of the packet as one or more reason codes.
 pub(super) fn decode_codes(
-    reader: Reader,
+    mut reader: Reader,
     packet: PacketType,
     context: &DecodeContext,
 ) -> Result<Vec<ReasonCode>, Violation> {
-    let codes = reader.into_rest();
+    let codes = reader.take_rest();
     if codes.is_empty() {
         return Err(Violation::Truncated {
             needed_bytes: 1,

@@ -15,9 +15,9 @@ use bytes::BytesMut;
 use super::heartbeat::{Heartbeat, HeartbeatAction};
 use super::{InboundAliases, InboundQuota, OutboundAliases, QuotaCheck};
 use crate::codec::{
-    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits, Packet,
-    PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS, ReasonCode, SizeCheck, Suback,
-    Unsuback, Version, Violation,
+    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits,
+    MalformedPublish, Packet, PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS,
+    ReasonCode, SizeCheck, Suback, Unsuback, Version, Violation, unknown_topic,
 };
 
 /// Time to wait for CONNACK.
@@ -81,6 +81,15 @@ pub enum ServerEvent {
         /// Size of the discarded payload.
         payload_bytes: usize,
     },
+    /// A message that breaks the protocol's rules. It must not be forwarded. It must still be
+    /// acknowledged, or the server redelivers it forever.
+    Malformed {
+        /// The message without its invalid properties. Invalid bytes of the topic are
+        /// percent-encoded.
+        publish: Publish,
+        /// The broken rule.
+        violation: Violation,
+    },
     /// A duplicate of a message that is still in flight. It must not be forwarded.
     Duplicate {
         /// Packet identifier of the message.
@@ -134,6 +143,8 @@ struct Established {
     encoder: Encoder,
     heartbeat: Heartbeat,
     inbound_aliases: InboundAliases,
+    /// The inbound aliases that stand for an invalid topic.
+    invalid_aliases: Vec<(NonZeroU16, Violation)>,
     outbound_aliases: OutboundAliases,
     quota: InboundQuota,
 }
@@ -223,9 +234,16 @@ impl ClientConnection {
         src: &mut BytesMut,
         now: Instant,
     ) -> Result<Option<ServerEvent>, Violation> {
-        match self.decoder.decode(src)? {
-            Decoded::NeedMore(_) => Ok(None),
-            Decoded::Packet(packet) => self.on_packet(packet, now).map(Some),
+        match self.decoder.decode(src) {
+            Ok(Decoded::NeedMore(_)) => Ok(None),
+            Ok(Decoded::Packet(packet)) => self.on_packet(packet, now).map(Some),
+            Err(violation) => match (&mut self.phase, self.decoder.recover()) {
+                (Phase::Connected(established), Some(malformed)) => {
+                    established.heartbeat.on_packet(now);
+                    Ok(Some(established.on_malformed(malformed, violation)))
+                }
+                _ => Err(violation),
+            },
         }
     }
 
@@ -243,7 +261,7 @@ impl ClientConnection {
         };
         established.heartbeat.on_packet(now);
         Ok(match packet {
-            Packet::Publish(publish) => established.on_publish(publish)?,
+            Packet::Publish(publish) => established.on_publish(publish),
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
                 ServerEvent::Acknowledged(packet_type, ack)
             }
@@ -287,6 +305,7 @@ impl ClientConnection {
             },
             heartbeat: Heartbeat::new(negotiated.keep_alive_secs, now),
             inbound_aliases: InboundAliases::new(self.requested.topic_alias_maximum),
+            invalid_aliases: Vec::new(),
             outbound_aliases: OutboundAliases::new(aliases),
             // Under load, Mosquitto 2.0.11 exceeds the client's Receive Maximum. Disconnecting
             // would make it resend everything, so the driver applies its own bound instead.
@@ -423,17 +442,55 @@ impl ClientConnection {
 }
 
 impl Established {
-    fn on_publish(&mut self, mut publish: Publish) -> Result<ServerEvent, Violation> {
-        self.inbound_aliases.resolve(&mut publish, |_| Ok(()))?;
-        let Some(packet_id) = publish.packet_id else {
-            return Ok(ServerEvent::Publish(publish));
+    fn on_publish(&mut self, mut publish: Publish) -> ServerEvent {
+        let violation = self.resolve_alias(&mut publish, None).err();
+        self.admit(publish, violation)
+    }
+
+    fn on_malformed(&mut self, malformed: MalformedPublish, violation: Violation) -> ServerEvent {
+        let mut publish = malformed.publish;
+        // The server regards an alias in this packet as set, and uses it for later messages.
+        let topic_violation = malformed.is_topic_escaped.then_some(violation);
+        let _: Result<(), Violation> = self.resolve_alias(&mut publish, topic_violation);
+        self.admit(publish, Some(violation))
+    }
+
+    /// Resolves or records the alias. `topic_violation` is the fault of the packet's own topic.
+    fn resolve_alias(
+        &mut self,
+        publish: &mut Publish,
+        topic_violation: Option<Violation>,
+    ) -> Result<(), Violation> {
+        let Some(alias) = publish.properties.topic_alias else {
+            return Ok(());
         };
-        match self.quota.admit(packet_id, publish.qos) {
-            QuotaCheck::New => Ok(ServerEvent::Publish(publish)),
-            QuotaCheck::Duplicate | QuotaCheck::InUse => Ok(ServerEvent::Duplicate {
-                packet_id,
-                qos: publish.qos,
-            }),
+        let sets_alias = !publish.topic.is_empty();
+        self.inbound_aliases.resolve(publish, |_| Ok(()))?;
+        let invalid = &mut self.invalid_aliases;
+        if sets_alias {
+            invalid.retain(|(other, _)| *other != alias);
+            invalid.extend(topic_violation.map(|violation| (alias, violation)));
         }
+        let entry = invalid.iter().find(|(other, _)| *other == alias);
+        entry.map_or(Ok(()), |(_, violation)| Err(*violation))
+    }
+
+    fn admit(&mut self, mut publish: Publish, violation: Option<Violation>) -> ServerEvent {
+        let qos = publish.qos;
+        if let Some(packet_id) = publish.packet_id {
+            match self.quota.admit(packet_id, qos) {
+                QuotaCheck::New => {}
+                QuotaCheck::Duplicate | QuotaCheck::InUse => {
+                    return ServerEvent::Duplicate { packet_id, qos };
+                }
+            }
+        }
+        let Some(violation) = violation else {
+            return ServerEvent::Publish(publish);
+        };
+        if publish.topic.is_empty() {
+            publish.topic = unknown_topic();
+        }
+        ServerEvent::Malformed { publish, violation }
     }
 }

@@ -124,7 +124,6 @@ fn publish(version: Version, sender: Role) -> impl Strategy<Value = Packet> {
                     Role::Client => [].into_iter().collect(),
                 },
                 message: message.into(),
-                dropped_properties: 0,
             },
         });
     (

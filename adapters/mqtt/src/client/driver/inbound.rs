@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 use weida_bridge::{AckTag, Via};
 
 use super::{BrokerDriver, CloseReason};
-use crate::bridge::{IncomingPublish, RoutingResult};
+use crate::bridge::{IncomingPublish, PublishDefect, RoutingResult};
 use crate::client::inbox::Disposition;
 use crate::client::retained::Novelty;
 use crate::client::session::ClientSession;
@@ -20,8 +20,8 @@ use crate::session::JournalToken;
 const DETACH_BELOW: usize = 16 << 10;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
-    /// Handles a PUBLISH. `skipped_bytes` is the size of a payload that was too large to be read.
-    pub(super) fn on_publish(&mut self, mut publish: Publish, skipped_bytes: Option<usize>) {
+    /// Handles a PUBLISH.
+    pub(super) fn on_publish(&mut self, mut publish: Publish, defect: Option<PublishDefect>) {
         let (metrics, qos) = (&self.session.metrics, publish.qos);
         if self.stopping {
             // The broker keeps an unacknowledged message for the next run.
@@ -32,10 +32,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
         if publish.dup {
             metrics.dup_in.add(1);
-        }
-        if publish.properties.dropped_properties > 0 {
-            let omitted = publish.properties.dropped_properties;
-            metrics.bad_properties.add(omitted.into());
         }
         let mut tag = None;
         if let Some(packet_id) = publish.packet_id {
@@ -50,11 +46,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         if publish.payload.len() < DETACH_BELOW {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
-        let class = match skipped_bytes {
-            None => self.classify(&publish),
-            Some(_) => (Novelty::Live, None),
+        let class = match defect {
+            None | Some(PublishDefect::Malformed(_)) => self.classify(&publish),
+            Some(PublishDefect::Skipped(_)) => (Novelty::Live, None),
         };
-        let routed = self.dispatch(&mut publish, tag, skipped_bytes, class);
+        let routed = self.dispatch(&mut publish, tag, defect, class);
         match tag {
             Some(tag) => {
                 let inbox = &mut self.session.inbox;
@@ -74,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         &mut self,
         publish: &mut Publish,
         tag: Option<AckTag>,
-        skipped_bytes: Option<usize>,
+        defect: Option<PublishDefect>,
         (novelty, mut via): (Novelty, Option<Via>),
     ) -> RoutingResult {
         let is_stored = publish.retain && !self.has_retain_as_published();
@@ -87,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let routed = session.endpoints.dispatch(&IncomingPublish {
             publish,
             tag,
-            skipped_bytes,
+            defect,
             via,
             novelty,
             is_stored,

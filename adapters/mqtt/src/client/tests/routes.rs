@@ -265,33 +265,6 @@ async fn a_long_topic_and_many_properties_reach_the_route() {
     fixture.stop().await;
 }
 
-/// Mosquitto forwards properties that no client may send. Disconnecting would only get the same
-/// message again.
-#[tokio::test(start_paused = true)]
-async fn invalid_properties_are_dropped_and_the_message_is_forwarded() {
-    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
-    let mut peer = fixture.accept_connection(false).await;
-    // Payload Format Indicator 2, Response Topic `#`, an empty one, and a Content Type that is
-    // fine.
-    let properties = b"\x01\x02\x08\x00\x01#\x08\x00\x00\x03\x00\x01t";
-    for (index, properties) in [&properties[..6], &properties[6..]].into_iter().enumerate() {
-        let length = u8::try_from(properties.len()).unwrap();
-        let packet_id = u8::try_from(index + 1).unwrap();
-        let mut packet = vec![0x32, length + 7, 0, 1, b'a', 0, packet_id, length];
-        packet.extend_from_slice(properties);
-        packet.push(b'x');
-        peer.write_raw(&packet).await;
-        let ack = Packet::PubAck(Ack::new(id(packet_id.into()), ReasonCode::Success));
-        assert_eq!(peer.next().await, Some(ack));
-        let envelope = probe.next().await;
-        assert_eq!(envelope.payload, "x");
-        assert_eq!(envelope.content_type.is_some(), index == 1);
-    }
-    assert_eq!(fixture.metrics.bad_properties.get(), 3);
-    assert_eq!(fixture.metrics.status.snapshot().connects, 1);
-    fixture.stop().await;
-}
-
 /// Messages that did not fit the route's queue are redelivered, once, when it has capacity again.
 #[tokio::test(start_paused = true)]
 async fn blocked_route_with_large_messages_does_not_block_others() {
