@@ -211,11 +211,6 @@ impl BrokerEndpoints {
             .complete(pending, outcome, reason, &mut self.requests);
     }
 
-    /// Returns a delivery to its route after a disconnect that it did not cause.
-    pub(crate) fn interrupt(&mut self, pending: &PendingDelivery) {
-        self.sinks.interrupt(pending);
-    }
-
     /// Returns whether no message or request is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.sources.is_idle() && self.sinks.is_idle() && self.requests.is_idle()

@@ -187,10 +187,12 @@ pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
         reason if !reason.is_error() => Outcome::Receipt,
         ReasonCode::NotAuthorized => Outcome::Dropped(DropCause::NotAuthorized),
         ReasonCode::PacketTooLarge => Outcome::Refused(Refusal::TooLarge),
-        ReasonCode::ImplementationSpecificError
-        | ReasonCode::TopicNameInvalid
-        | ReasonCode::PayloadFormatInvalid => Outcome::Refused(Refusal::Rejected),
-        _ => Outcome::Unavailable,
+        ReasonCode::TopicNameInvalid | ReasonCode::PayloadFormatInvalid => {
+            Outcome::Refused(Refusal::Rejected)
+        }
+        ReasonCode::PacketIdentifierInUse => Outcome::Unavailable,
+        reason if reason.is_outage() => Outcome::Unavailable,
+        _ => Outcome::Uncertain,
     }
 }
 
@@ -428,6 +430,17 @@ impl BrokerSinks {
         }
     }
 
+    /// Returns a delivery that is not a request to its route, which resends it without suspecting
+    /// it of having ended the connection.
+    pub(crate) fn interrupt(&mut self, pending: &PendingDelivery) {
+        self.pending = self.pending.saturating_sub(1);
+        if let Some(key) = pending.held_key {
+            self.held.forget(key);
+        }
+        let completer = self.sinks[pending.sink].handle.completer();
+        completer.interrupt([pending.delivery.id]);
+    }
+
     /// Returns unsent deliveries to their route: all, or those that must not overtake `first`.
     pub(crate) fn return_unsent(&mut self, first: Option<&PendingDelivery>) {
         let Some(sink) = self.sinks.get(self.current) else {
@@ -473,7 +486,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_codes_map_to_delivered_rejected_or_unavailable() {
+    fn reason_codes_map_to_outcomes() {
         use ReasonCode as R;
         let rejected = Outcome::Refused(Refusal::Rejected);
         for (reason, expected) in [
@@ -482,10 +495,12 @@ mod tests {
             (R::NotAuthorized, Outcome::Dropped(DropCause::NotAuthorized)),
             (R::PacketTooLarge, Outcome::Refused(Refusal::TooLarge)),
             (R::TopicNameInvalid, rejected.clone()),
-            (R::PayloadFormatInvalid, rejected.clone()),
-            (R::ImplementationSpecificError, rejected),
+            (R::PayloadFormatInvalid, rejected),
+            (R::ServerBusy, Outcome::Unavailable),
+            (R::MessageRateTooHigh, Outcome::Unavailable),
             (R::QuotaExceeded, Outcome::Unavailable),
-            (R::UnspecifiedError, Outcome::Unavailable),
+            (R::UnspecifiedError, Outcome::Uncertain),
+            (R::ImplementationSpecificError, Outcome::Uncertain),
         ] {
             assert_eq!(outcome_of(reason), expected, "{reason:?}");
         }

@@ -19,6 +19,9 @@ pub(super) struct CloseReason {
     pub(super) detail: Option<String>,
     /// The broker's Server Reference.
     pub(super) server_reference: Option<Utf8Bytes>,
+    /// Whether we close because the broker has left a message unanswered, which is how some
+    /// brokers refuse one.
+    pub(super) has_unanswered_publish: bool,
 }
 
 impl CloseReason {
@@ -30,6 +33,7 @@ impl CloseReason {
             code: None,
             detail: None,
             server_reference: None,
+            has_unanswered_publish: false,
         }
     }
 
@@ -46,21 +50,11 @@ impl CloseReason {
     /// Returns whether a message that we sent may have caused the connection to end.
     pub(super) const fn may_be_caused_by_message(&self) -> bool {
         match self.kind {
-            DisconnectKind::Lost | DisconnectKind::Stalled | DisconnectKind::ProtocolError => true,
-            DisconnectKind::Refused => !matches!(
-                self.code,
-                Some(
-                    ReasonCode::ServerBusy
-                        | ReasonCode::ServerShuttingDown
-                        | ReasonCode::KeepAliveTimeout
-                        | ReasonCode::MessageRateTooHigh
-                        | ReasonCode::QuotaExceeded
-                        | ReasonCode::AdministrativeAction
-                        | ReasonCode::ConnectionRateExceeded
-                        | ReasonCode::MaximumConnectTime
-                )
-            ),
-            DisconnectKind::Unreachable
+            DisconnectKind::Lost => true,
+            DisconnectKind::Stalled => self.has_unanswered_publish,
+            DisconnectKind::Refused => !matches!(self.code, Some(code) if code.is_outage()),
+            DisconnectKind::ProtocolError
+            | DisconnectKind::Unreachable
             | DisconnectKind::Tls
             | DisconnectKind::Handshake
             | DisconnectKind::PingTimeout
@@ -71,6 +65,14 @@ impl CloseReason {
             | DisconnectKind::Unsupported
             | DisconnectKind::Shutdown => false,
         }
+    }
+
+    /// Returns whether the broker sent an error that may concern either itself or a message.
+    pub(super) const fn is_uncertain(&self) -> bool {
+        matches!(
+            self.code,
+            Some(ReasonCode::UnspecifiedError | ReasonCode::ImplementationSpecificError)
+        )
     }
 
     /// Returns whether the broker rejected our credentials.

@@ -226,6 +226,5 @@ impl Negotiation {
 
 /// Returns whether the broker objected to the content of CONNECT.
 fn is_objection(reason: &CloseReason) -> bool {
-    let is_temporary = reason.code == Some(ReasonCode::ServerUnavailable);
-    reason.may_be_caused_by_message() && !is_temporary
+    reason.may_be_caused_by_message() || reason.kind == DisconnectKind::ProtocolError
 }

@@ -249,9 +249,16 @@ impl ClientSession {
             self.endpoints.sinks.held.connection_lost();
         }
         let mut is_suspect = close_reason.may_be_caused_by_message();
-        // A broker that stays overloaded must not make its oldest messages look like poison.
-        let counts_as_attempt =
-            is_suspect || made_progress || close_reason.kind == DisconnectKind::Shutdown;
+        let suspect_outcome = is_suspect.then(|| {
+            // With several messages in flight, the error may be the answer to any of them. They
+            // are sent alone if this repeats.
+            match close_reason.is_uncertain() && self.outbox.on_wire() == 1 {
+                true => Outcome::Uncertain,
+                false => Outcome::Indeterminate,
+            }
+        });
+        // A broker that stays overloaded must not use up the attempts of its oldest messages.
+        let counts_as_attempt = made_progress || close_reason.send_code.is_some();
         let (endpoints, interrupted_qos2) = (&mut self.endpoints, &mut self.interrupted_qos2);
         endpoints.sinks.flush();
         endpoints
@@ -270,11 +277,16 @@ impl ClientSession {
                 }
                 return Resend::Unchanged;
             };
-            let outcome = match message.is_on_wire && (counts_as_attempt || !pending.is_reliable) {
-                true => Outcome::Indeterminate,
-                false => Outcome::Unavailable,
+            let outcome = match &suspect_outcome {
+                _ if !message.is_on_wire => Some(Outcome::Unavailable),
+                _ if !pending.is_reliable => Some(Outcome::Indeterminate),
+                Some(outcome) => Some(outcome.clone()),
+                None => (!counts_as_attempt).then_some(Outcome::Unavailable),
             };
-            endpoints.complete(&pending, outcome, Some(reason.clone()));
+            match outcome {
+                Some(outcome) => endpoints.complete(&pending, outcome, Some(reason.clone())),
+                None => endpoints.sinks.interrupt(&pending),
+            }
             if !message.is_open_qos2 || is_removed {
                 return Resend::Never;
             }

@@ -180,6 +180,24 @@ impl ReasonCode {
         }
     }
 
+    /// Returns whether the code reports the state of the server or a limit of the connection, and
+    /// so says nothing about a message.
+    pub(crate) const fn is_outage(self) -> bool {
+        matches!(
+            self,
+            Self::ServerUnavailable
+                | Self::ServerBusy
+                | Self::ServerShuttingDown
+                | Self::KeepAliveTimeout
+                | Self::ReceiveMaximumExceeded
+                | Self::MessageRateTooHigh
+                | Self::QuotaExceeded
+                | Self::AdministrativeAction
+                | Self::ConnectionRateExceeded
+                | Self::MaximumConnectTime
+        )
+    }
+
     /// Returns the equivalent 3.1.1 CONNACK return code, or `None` if 3.1.1 can only close the
     /// connection. [MQTT311 3.2.2.3]
     #[must_use]

@@ -152,10 +152,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Reports the outcome of a message to its route and removes it from the store. A message that
     /// was restored from the store has no route, so it is retried here.
     fn complete(&mut self, sent: OutboxItem, outcome: Outcome, reason: Option<Reason>) {
-        let is_unavailable = outcome == Outcome::Unavailable;
+        let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
         let Some(pending) = sent.pending else {
             match sent.stored {
-                Some(stored) if is_unavailable && stored.message().is_some() => {
+                Some(stored) if is_retried && stored.message().is_some() => {
                     self.session.retry_queue.push(stored);
                     self.retry_at.get_or_insert(self.now + RETRY_DELAY);
                 }
@@ -173,7 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.session.outbox_store.delete(stored);
         }
         self.session.endpoints.complete(&pending, outcome, reason);
-        if is_unavailable {
+        if is_retried {
             self.session.return_unsent(&pending);
         }
     }

@@ -97,13 +97,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let session = &mut *self.session;
         let timeout = session.broker.options.stall_timeout.get();
         session.skips_publishes |= session.outbox.has_skipped();
-        if session.skips_publishes
-            || self.granted.keep_alive_secs == 0
-            || self.requested_at.is_some_and(|at| at + timeout <= self.now)
-        {
+        let is_request_overdue = self.requested_at.is_some_and(|at| at + timeout <= self.now);
+        if session.skips_publishes || self.granted.keep_alive_secs == 0 || is_request_overdue {
             let reason = "the broker sent no acknowledgement within stall_timeout";
-            return Err(CloseReason::new(DisconnectKind::Stalled, reason)
-                .with_send_code(ReasonCode::UnspecifiedError));
+            return Err(CloseReason {
+                has_unanswered_publish: !is_request_overdue,
+                send_code: Some(ReasonCode::UnspecifiedError),
+                ..CloseReason::new(DisconnectKind::Stalled, reason)
+            });
         }
         self.is_broker_slow = true;
         let (broker, in_flight) = (&session.broker.name, session.outbox.on_wire());

@@ -299,3 +299,73 @@ async fn shutdown_drains_in_flight_messages_and_sends_disconnect() {
     fixture.stop().await;
     assert_eq!(probe.seen(), 1);
 }
+
+/// The messages are alone in flight at many more disconnects than a poison message needs.
+#[tokio::test(start_paused = true)]
+async fn overload_and_our_own_disconnects_make_no_poison_message() {
+    // A PUBLISH at QoS 3, and DISCONNECT with Server Busy, Quota Exceeded, Message Rate Too High and
+    // Receive Maximum Exceeded.
+    let endings: [&[u8]; 5] = [
+        b"\x36\x03\0\x01a",
+        b"\xe0\x01\x89",
+        b"\xe0\x01\x97",
+        b"\xe0\x01\x96",
+        b"\xe0\x01\x93",
+    ];
+    for ending in endings {
+        let route_table = MemoryRouteTable::new();
+        route_table.add_route("out", RouteSettings::default());
+        route_table.store_dead_letters();
+        route_table.add_ingress("in", Outcome::Receipt);
+        let (sources, sinks) = (vec![source("in", "b", 1)], vec![sink("out", 1)]);
+        let mut fixture = Fixture::start(broker(), route_table.clone(), sources, sinks);
+        let _source = feed(&route_table, "out", &["good"]);
+        for _ in 0..12 {
+            let mut peer = fixture.accept_connection(true).await;
+            assert_eq!(peer.expect_publish().await.payload, "good");
+            peer.publish("b", "progress", QoS::AtLeastOnce, 1).await;
+            assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
+            peer.write_raw(ending).await;
+            while peer.next_raw().await.is_some() {}
+        }
+        let mut peer = fixture.accept_connection(true).await;
+        let publish = peer.expect_publish().await;
+        peer.acknowledge(&publish).await;
+        peer.expect_idle().await;
+        assert_eq!(route_table.counters("out").delivered, 1, "{ending:?}");
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unspecified_disconnect_is_uncertain_for_a_message_that_is_alone() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
+    for (count, expected) in [(1, Outcome::Uncertain), (2, Outcome::Indeterminate)] {
+        let mut peer = fixture.accept_connection(true).await;
+        let mut outcomes = Vec::new();
+        for _ in 0..count {
+            outcomes.push(out.push(envelope("a", "1")));
+            peer.expect_publish().await;
+        }
+        peer.write_raw(b"\xe0\x09\x83\x07\x1f\0\x04oops").await;
+        for outcome in outcomes {
+            assert_eq!(outcome.await, expected);
+        }
+        assert!(fixture.reason_of("out").contains("oops"));
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn puback_code_that_the_standard_does_not_list_keeps_the_connection() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
+    let mut peer = fixture.accept_connection(false).await;
+    for (code, expected) in [(0x89, Outcome::Unavailable), (0xf0, Outcome::Uncertain)] {
+        let outcome = out.push(envelope("a", "1"));
+        let packet_id = peer.expect_publish().await.packet_id.unwrap();
+        let [high, low] = packet_id.get().to_be_bytes();
+        peer.write_raw(&[0x40, 3, high, low, code]).await;
+        assert_eq!(outcome.await, expected);
+    }
+    fixture.stop().await;
+}
