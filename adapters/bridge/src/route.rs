@@ -187,6 +187,22 @@ impl Route {
         prefix.unwrap_or_default()
     }
 
+    /// Returns one prefix of whole segments per filter. Every destination name starts with one of
+    /// them.
+    #[must_use]
+    pub fn destination_prefixes(&self) -> Vec<String> {
+        if self.topic_mapping != TopicMapping::Reversible {
+            return vec![String::new()];
+        }
+        let filters = self.filters.iter().map(String::as_str);
+        let prefix = |filter| {
+            let any_message = Captures::new(self.source_syntax, filter, filter);
+            self.topic.literal_prefix(&any_message)
+        };
+        let no_filter = self.filters.is_empty().then_some("");
+        filters.chain(no_filter).map(prefix).collect()
+    }
+
     /// Returns whether equal topics always get the same destination name, so that a sink may cache
     /// it.
     #[must_use]

@@ -192,7 +192,8 @@ impl Adapter for NatsAdapter {
     }
 
     fn receive_same_messages(first: &SourceConfig, second: &SourceConfig) -> bool {
-        first == second && first.is_core() && first.queue.is_none()
+        let gets_all = |source: &SourceConfig| source.is_core() && source.queue.is_none();
+        first.subject.has_same_items(&second.subject) && gets_all(first) && gets_all(second)
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {

@@ -10,8 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Envelope, GatewayId, Outcome, Refusal, Route, Topic, Via};
+use weida_bridge::{
+    DropCause, Envelope, GatewayId, Outcome, Refusal, ReservedNames, Route, Topic, Via,
+};
 use weida_gateway::topology::route::rules::RouteRules;
 
 use crate::load_with;
@@ -223,6 +228,118 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
     assert!(mesh.is_filtered("nb", "v1%2E0.x", &at_nats));
     assert!(mesh.is_filtered("na", "v1%2E0.x", &at_nats));
     assert!(!mesh.is_filtered("bn", "answer", &at_b));
+}
+
+#[test]
+fn mesh_of_bridges_ignores_the_order_of_filters() {
+    let gateway = Gateway::new(&[
+        [
+            "ab",
+            "broker = 'a', topic = ['x/#', 'y/#']",
+            "broker = 'b'",
+            "",
+        ],
+        [
+            "ac",
+            "broker = 'a', topic = ['y/#', 'x/#']",
+            "broker = 'c'",
+            "",
+        ],
+        B_TO_C,
+        ["cb", "broker = 'c', filter = '#'", "broker = 'b'", ""],
+    ]);
+    assert!(gateway.is_filtered("bc", "y/1", &gateway.publish("ab", "y/1")));
+}
+
+#[test]
+fn reply_with_copied_headers_may_use_another_filter_of_the_bridge() {
+    let gateway = Gateway::new(&[
+        [
+            "ab",
+            "broker = 'a', topic = ['jobs/#', 'results/#']",
+            "broker = 'b'",
+            "",
+        ],
+        B_TO_A,
+    ]);
+    assert!(!gateway.is_filtered("ba", "results/1", &gateway.publish("ab", "jobs/1")));
+}
+
+/// Returns the `from` and `to` tables of a route with random filters and a random template.
+fn random_direction(from: &str, to: &str, random: &mut StdRng) -> [String; 2] {
+    let table = |broker: &str, value: String| match broker.starts_with("nats") {
+        true => {
+            let value = value.replace('/', ".").replace('#', ">");
+            format!("broker = '{broker}', subject = {value}")
+        }
+        false => format!("broker = '{broker}', topic = {value}"),
+    };
+    let mut filters = ["up/#", "down/#", "both/#", "site/up/#", "site/both/#"];
+    filters.shuffle(random);
+    let filters = &filters[..random.random_range(1..=4)];
+    let templates = [
+        "{topic}",
+        "{topic}",
+        "site/{topic}",
+        "both/{rest}",
+        "site/up/{rest}",
+    ];
+    let template = templates.choose(random).unwrap();
+    [
+        table(from, format!("{filters:?}")),
+        table(to, format!("{template:?}")),
+    ]
+}
+
+/// A route forwards every new message that it reads, and the opposite route never writes that
+/// message to a topic that the first one reads.
+#[test]
+fn random_two_way_bridges_have_no_echo() {
+    let mut echoes = 0;
+    for seed in 0..300 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let pairs = [("a", "b", ""), ("nats", "nats2", ""), ("a", "nats", "")];
+        let mapped = ("a", "nats", "topic_mapping = 'nats-server'");
+        let (near, far, keys) = *[&pairs[..], &[mapped]].concat().choose(random).unwrap();
+        let out = random_direction(near, far, random);
+        let back = random_direction(far, near, random);
+        let routes = [
+            ["out", &out[0], &out[1], keys],
+            ["back", &back[0], &back[1], keys],
+        ];
+        let gateway = Gateway::new(&routes);
+        let reads = |route: &str, topic: &str| {
+            let route = &gateway.route(route).0;
+            let mut filters = route.filters.iter();
+            filters.any(|filter| route.source_syntax.matches(filter, topic))
+        };
+        let written = |route: &str, topic: &str| {
+            let (envelope, route) = (
+                gateway.receive(route, topic, &Via::new()),
+                gateway.route(route),
+            );
+            route
+                .0
+                .destination_name(&envelope, &ReservedNames::NONE)
+                .unwrap()
+        };
+        for (first, second) in [("out", "back"), ("back", "out")] {
+            for filter in &gateway.route(first).0.filters {
+                let topic = filter.replace(['#', '>'], "lamp");
+                let (via, copy) = (gateway.publish(first, &topic), written(first, &topic));
+                if reads(second, &copy) {
+                    let is_echo = reads(first, &written(second, &copy));
+                    echoes += usize::from(is_echo);
+                    let is_filtered = gateway.is_filtered(second, &copy, &via);
+                    assert_eq!(
+                        is_filtered, is_echo,
+                        "{topic} through {first} of {routes:?}"
+                    );
+                }
+            }
+        }
+    }
+    assert!(echoes > 100, "only {echoes} echoes were tested");
 }
 
 #[test]

@@ -9,7 +9,9 @@ use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, SECOND, Time, format_size};
+use weida_bridge::config::{
+    BrokerConfig, Count, Diagnostics, MIB, OneOrMany, SECOND, Time, format_size,
+};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
 
@@ -188,7 +190,8 @@ impl Adapter for Amqp091Broker {
             && one.exchange == other.exchange
             && one.queue != other.queue
             && one.bind_arguments == other.bind_arguments
-            && binding_keys(one.bindings()) == binding_keys(other.bindings())
+            && OneOrMany::from(binding_keys(one.bindings()))
+                .has_same_items(&binding_keys(other.bindings()))
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {

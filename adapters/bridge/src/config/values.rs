@@ -361,6 +361,14 @@ pub fn list_help(text: &str) -> Option<String> {
 #[serde(rename = "$OneOrMany")]
 pub struct OneOrMany<T>(Vec<T>);
 
+impl<T: PartialEq> OneOrMany<T> {
+    /// Returns whether both have the same items, in any order.
+    #[must_use]
+    pub fn has_same_items(&self, other: &[T]) -> bool {
+        self.iter().all(|item| other.contains(item)) && other.iter().all(|item| self.contains(item))
+    }
+}
+
 impl<T> Default for OneOrMany<T> {
     fn default() -> Self {
         Self(Vec::new())

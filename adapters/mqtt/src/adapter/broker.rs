@@ -10,7 +10,7 @@ use weida_bridge::adapter::{
     SinkCaps, SourceCaps, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::{Adapter, Captures, Component, ComponentContext, Route, TopicMapping, report};
+use weida_bridge::{Adapter, Component, ComponentContext, Route, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
@@ -151,7 +151,8 @@ impl Adapter for MqttBroker {
     }
 
     fn receive_same_messages(one: &BrokerSourceConfig, other: &BrokerSourceConfig) -> bool {
-        one == other && one.shared.is_none()
+        let is_shared = one.shared.is_some() || other.shared.is_some();
+        one.topic.has_same_items(&other.topic) && one.qos == other.qos && !is_shared
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], _: &mut Diagnostics) {
@@ -307,14 +308,9 @@ fn is_pipeline(writer: &RouteSpec, reader: &RouteSpec) -> bool {
 
 /// Returns whether the filters of `reader` may match a topic that `writer` publishes to.
 fn may_read(reader: &Route, writer: &Route) -> bool {
-    if writer.filters.is_empty() || writer.topic_mapping != TopicMapping::default() {
-        return true;
-    }
-    writer.filters.iter().any(|filter| {
-        let any_message = Captures::new(writer.source_syntax, filter, filter);
-        let prefix = writer.topic.literal_prefix(&any_message);
+    writer.destination_prefixes().iter().any(|prefix| {
         let mut filters = reader.filters.iter();
         reader.filters.is_empty()
-            || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, &prefix))
+            || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, prefix))
     })
 }

@@ -144,7 +144,7 @@ impl Adapter for MqttListener {
     }
 
     fn receive_same_messages(one: &ListenerSourceConfig, other: &ListenerSourceConfig) -> bool {
-        one == other
+        one.topic.has_same_items(&other.topic) && one.qos == other.qos
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {

@@ -219,7 +219,9 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     /// Returns whether two sources receive the same messages. Only a SUB socket can feed several
     /// routes, and each route gets a copy.
     fn receive_same_messages(one: &Source, other: &Source) -> bool {
-        one == other
+        let mut reordered = other.clone();
+        reordered.topic.clone_from(&one.topic);
+        one.topic.has_same_items(&other.topic) && *one == reordered
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {

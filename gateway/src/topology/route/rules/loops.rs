@@ -26,8 +26,8 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 use weida_bridge::adapter::Subscriptions;
 use weida_bridge::{
-    Captures, DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent,
-    ReservedNames, Route, RouteId, Topic, TopicMapping, TopicSyntax, Via,
+    DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
+    RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
 use crate::config::RouteConfig;
@@ -114,7 +114,7 @@ impl LoopGuard {
         stats: Arc<RouteStats>,
     ) -> Self {
         let dead_letters_of = config.dead_letters_of.clone();
-        let prefix = literal_prefix(&config.route);
+        let prefixes = config.route.destination_prefixes();
         let readers = all.iter().filter(|other| match &dead_letters_of {
             Some(route) => other.route.id == *route,
             None => other.route.id != config.route.id,
@@ -130,7 +130,7 @@ impl LoopGuard {
             exchange_header: config.source.namespace_header,
             exchange: config.sink.namespace.clone().unwrap_or_default(),
             readers: readers
-                .filter_map(|reader| DownstreamRoute::new(reader, config, &prefix, gateway_id))
+                .filter_map(|reader| DownstreamRoute::new(reader, config, &prefixes, gateway_id))
                 .collect(),
             mesh_feeders: mesh_feeders(config, all, gateway_id),
             dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
@@ -261,22 +261,14 @@ fn destination_name(route: &Route, envelope: &Envelope) -> Option<String> {
     route.destination_name(envelope, &ReservedNames::NONE).ok()
 }
 
-/// Returns the leading segments that all topics at the route's destination have in common.
-fn literal_prefix(route: &Route) -> String {
-    if route.topic_mapping != TopicMapping::default() {
-        return String::new();
-    }
-    let filter = route.filters.first().map_or("", String::as_str);
-    let any_message = Captures::new(route.source_syntax, filter, filter);
-    route.topic.literal_prefix(&any_message)
-}
-
 /// A route (the reader) whose source is the broker or listener that another route (the writer)
 /// delivers to.
 #[derive(Debug)]
 struct DownstreamRoute {
     mark: RouteMark,
     route: Route,
+    /// See [`Route::destination_prefixes`].
+    prefixes: Vec<String>,
     /// The filters that the reader is known to subscribe to.
     filters: Vec<String>,
     /// Whether the reader may also receive other topics, through bindings or stream subjects at the
@@ -286,11 +278,11 @@ struct DownstreamRoute {
 
 impl DownstreamRoute {
     /// Returns `None` if `reader` cannot receive the messages that `writer` sends to topics that
-    /// start with `prefix`.
+    /// start with one of `prefixes`.
     fn new(
         reader: &RouteConfig,
         writer: &RouteConfig,
-        prefix: &str,
+        prefixes: &[String],
         gateway_id: GatewayId,
     ) -> Option<Self> {
         if !reader.source.node.is_same_node(&writer.sink.node) {
@@ -305,10 +297,14 @@ impl DownstreamRoute {
             may_have_other_bindings: has_unknown_subscriptions,
         } = found;
         let syntax = reader.route.source_syntax;
-        let overlaps = |filter: &String| syntax.may_match_prefix(filter, prefix);
+        let overlaps = |filter: &String| {
+            let mut prefixes = prefixes.iter();
+            prefixes.any(|prefix| syntax.may_match_prefix(filter, prefix))
+        };
         (has_unknown_subscriptions || filters.iter().any(overlaps)).then(|| Self {
             mark: RouteMark::new(gateway_id, &reader.route.id),
             route: reader.route.clone(),
+            prefixes: reader.route.destination_prefixes(),
             filters,
             has_unknown_subscriptions,
         })
@@ -334,18 +330,47 @@ impl DownstreamRoute {
         // topic prefix shows that it did not write this message.
         self.reads(name)
             && self.may_have_written(envelope)
-            && !self.maps_back_to_topic(name, envelope)
+            && (!self.maps_back_to_topic(name, envelope)
+                || self.came_through_other_filter(origin, exchange, name, envelope))
+    }
+
+    /// Returns whether the reader received the message as `name` with the prefix of another of its
+    /// filters. A template such as `{rest}` maps the topics of all filters to the same names.
+    fn came_through_other_filter(
+        &self,
+        origin: u64,
+        exchange: &str,
+        name: &str,
+        envelope: &Envelope,
+    ) -> bool {
+        let syntax = self.route.source_syntax;
+        let prefixes = self.filters.iter().map(|filter| {
+            let is_literal = |level: &&str| !syntax.wildcards().contains(&Some(*level));
+            let levels = syntax.split(filter).take_while(is_literal);
+            let length: usize = levels.map(|level| level.len() + 1).sum();
+            &filter[..length.min(filter.len())]
+        });
+        let mut rests = prefixes
+            .clone()
+            .filter_map(|prefix| name.strip_prefix(prefix));
+        rests.any(|rest| {
+            let mut names = prefixes.clone().map(|prefix| format!("{prefix}{rest}"));
+            names.any(|name| {
+                origin_hash(exchange, &name) == origin && self.maps_back_to_topic(&name, envelope)
+            })
+        })
     }
 
     /// Returns whether this reader may have produced the message's current topic. That is false
-    /// only if the reader was the last route to mark the message, and the topic lacks the reader's
-    /// fixed prefix.
+    /// only if the reader was the last route to mark the message, and the topic lacks all of the
+    /// reader's fixed prefixes.
     fn may_have_written(&self, envelope: &Envelope) -> bool {
         let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
         let separator = self.route.topic.syntax().separator();
+        let name = format!("{}{separator}", topic.as_str());
         !last.is_some_and(|mark| self.mark.matches_mark(*mark))
             || topic.syntax().separator() != separator
-            || format!("{}{separator}", topic.as_str()).starts_with(&literal_prefix(&self.route))
+            || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
     }
 
     /// Returns whether this reader maps `name` to the current topic of `envelope`.
