@@ -6,11 +6,13 @@ use tracing::error;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan, RouteSpec,
-    SinkCaps, SourceCaps, Support, Task,
+    GraphNode, Incident, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan,
+    RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::{Adapter, Component, ComponentContext, Route, report};
+use weida_bridge::engine::Overflow;
+use weida_bridge::store::key_hash;
+use weida_bridge::{Adapter, Component, ComponentContext, DeliveryClass, Route, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
@@ -210,7 +212,8 @@ impl Component<MqttBroker> for MqttClient {
         }
         let routes = plan.current.routes();
         let unchanged = routes.filter(|route| !plan.recreated_routes.contains(route));
-        let apply = self.prepare(&config(plan.next), &cx, unchanged.cloned().collect())?;
+        let unchanged: Vec<_> = unchanged.cloned().collect();
+        let apply = self.prepare(&config(plan.next), &cx, &unchanged)?;
         Ok(Some(Box::new(apply)))
     }
 
@@ -218,6 +221,19 @@ impl Component<MqttBroker> for MqttClient {
         if routes_moved {
             self.abandon_in_flight();
         }
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        let stalled_for = self.metrics().shared_stall();
+        let incident = stalled_for.map(|duration| Incident {
+            code: "shared_session_stalled",
+            subject: Arc::clone(&self.name),
+            message: "several routes read one MQTT session, and all of them wait because one can \
+                      neither deliver nor spool; bring its destination back, or make room in the \
+                      store",
+            count: duration.as_secs() + 1,
+        });
+        incident.into_iter().collect()
     }
 }
 
@@ -269,6 +285,14 @@ fn broker(instance: &Instance<MqttBroker>) -> Broker {
 fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     let sources = spec.sources.iter().map(|source| BrokerSource {
         route: source.spec.source_route(),
+        spills: source.spec.overflow == Overflow::Spill
+            && spec.settings.store_is_durable
+            && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
+        needs_sink_session: needs_sink_session(&source.spec, spec),
+        destination: {
+            let [a, b, c, d, ..] = key_hash(&[source.spec.destination.as_bytes()]);
+            u32::from_be_bytes([a, b, c, d])
+        },
         filters: filter::parse_all(&source.config.topic, source.config.shared.as_deref()),
         qos: source.config.qos.as_u8(),
         max_pending_replies: source.spec.max_pending_replies,
@@ -295,6 +319,15 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
         sinks: sinks.collect(),
         drain_timeout: spec.settings.drain_timeout,
     }
+}
+
+/// Returns whether `reader` may receive messages of the broker's sinks that only their connection
+/// recognizes. That applies to No Local, to MQTT 3.1.1, which has no properties for loop markers,
+/// and to the retained values of a two-way bridge.
+fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
+    let (mqtt, mut writers) = (&spec.instance().options.mqtt, spec.sinks.iter());
+    (mqtt.version != VersionChoice::V5 || mqtt.no_local || reader.is_two_way)
+        && writers.any(|writer| may_read(&reader.route, &writer.spec.route))
 }
 
 /// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does

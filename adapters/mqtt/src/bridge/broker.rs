@@ -27,8 +27,11 @@ use crate::state::NegotiatedParams;
 pub(crate) struct RouteAssignment {
     pub(crate) sources: Vec<BrokerSource>,
     pub(crate) sinks: Vec<BrokerSink>,
-    /// The sources that are assigned to the broker's other connections.
+    /// The sources that are assigned to the broker's other connections, with only the filters that
+    /// are new there.
     pub(crate) other_sources: Vec<BrokerSource>,
+    /// Whether `sources` have a filter that is new to this connection's session.
+    pub(crate) has_new_filters: bool,
     /// The routes that a reload left unchanged. They keep their existing source and sink handles.
     pub(crate) unchanged: Vec<RouteId>,
 }

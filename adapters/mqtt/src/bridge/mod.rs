@@ -38,6 +38,7 @@ pub(crate) use broker::{BrokerEndpoints, RouteAssignment};
 pub(crate) use egress::{Egress, EgressShared, OVERDUE_AFTER};
 pub(crate) use held::HeldValuesRow;
 pub(crate) use ingress::{IngressRoutes, RouteSource};
+pub(crate) use names::REPLY_PREFIX;
 pub use names::{MQTT, RESERVED_TOPICS};
 pub(crate) use replies::PendingReplies;
 pub(crate) use resend::RetainedResenders;

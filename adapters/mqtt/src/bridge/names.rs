@@ -21,6 +21,9 @@ pub const MQTT: TopicSyntax = weida_bridge::names::syntax::MQTT;
 /// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.
 pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
+/// The start of the response topics of gateways at a broker.
+pub(crate) const REPLY_PREFIX: &str = "weida-reply/";
+
 /// The loop-prevention marker: the gateways that a message has passed.
 pub(crate) const VIA: &str = "weida-via";
 /// Prefix of the names that only a gateway may set.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use weida_bridge::{Completer, DeliveryId, GatewayId, Outcome};
 
 use super::headers::to_reply;
-use super::names::VIA;
+use super::names::{REPLY_PREFIX, VIA};
 use super::replies::Requester;
 use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
 
@@ -53,7 +53,7 @@ impl BrokerRequests {
     pub(super) fn new(gateway: GatewayId, connection: usize) -> Self {
         Self {
             gateway,
-            prefix: format!("weida-reply/{gateway}/{connection}/"),
+            prefix: format!("{REPLY_PREFIX}{gateway}/{connection}/"),
             pending: HashMap::new(),
             deadlines: BTreeSet::new(),
             replies: VecDeque::new(),

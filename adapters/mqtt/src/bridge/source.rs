@@ -37,6 +37,7 @@ use crate::client::{
     Broker, BrokerSource, Disposition, Novelty, SubscriptionStatus, subscription_id,
 };
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
+use crate::store::rows::ReaderRow;
 
 /// Maximum size of a route's backlog, in bytes. Further messages are left unacknowledged, so that
 /// the broker redelivers them.
@@ -481,6 +482,7 @@ impl BrokerSources {
                     (new.next_request, new.is_active) = (old.next_request, true);
                     self.active.push(index);
                 }
+                _ if old.is_idle() => {}
                 _ => self.retired.push(old),
             }
         }
@@ -557,6 +559,25 @@ impl BrokerSources {
         sources.any(|source| source.subscribes && source.filters.matches(topic))
     }
 
+    /// Returns the routes that subscribe to `filter` on this connection.
+    pub(crate) fn readers(&self, filter: &TopicFilter) -> Vec<ReaderRow> {
+        let sources = self.sources.iter();
+        let readers =
+            sources.filter(|source| source.subscribes && source.config.filters.contains(filter));
+        readers.map(|source| source.config.reader_row()).collect()
+    }
+
+    /// Returns the filters that are new to the broker's other connections.
+    pub(crate) fn filters_elsewhere(&self) -> impl Iterator<Item = &TopicFilter> {
+        let others = self.sources.iter().filter(|source| !source.subscribes);
+        others.flat_map(|source| &source.config.filters)
+    }
+
+    /// Returns whether a route that withholds acknowledgements stops other routes or replies.
+    pub(crate) const fn has_several_subscribers(&self) -> bool {
+        self.has_several_subscribers
+    }
+
     /// Finds the routes for one copy of a message, and stores them in `self.matches`.
     ///
     /// A broker may send one copy per matching subscription, so a copy goes to the routes that own
@@ -602,8 +623,8 @@ impl BrokerSources {
         is_duplicate
     }
 
-    /// Returns the route that dead-letters orphans. It is the route with the newest filter, which
-    /// is the most likely to have replaced the removed subscription.
+    /// Returns the route that dead-letters orphans. It is the connection's route with the newest
+    /// filter, which is the most likely to have replaced the removed subscription.
     ///
     /// An orphan is dead-lettered even if another route now reads its topic. That route has another
     /// destination, and may have subscribed only after the message was queued.
@@ -613,7 +634,8 @@ impl BrokerSources {
             let route = &source.config.route;
             source.defers_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
         });
-        let newest = candidates.min_by_key(|(_, source)| source.filters.fewest_outlived());
+        let newest = candidates
+            .min_by_key(|(_, source)| (!source.subscribes, source.filters.fewest_outlived()));
         newest.map(|(index, _)| index)
     }
 

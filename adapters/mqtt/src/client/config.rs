@@ -9,6 +9,7 @@ use weida_net::{BrokerUrl, UrlSyntax, WebSocketSyntax};
 
 use crate::codec::TopicFilter;
 use crate::config::{BrokerMqtt, BrokerOptions, ReplyMode, SinkConfig};
+use crate::store::rows::ReaderRow;
 
 /// The schemes and default ports of MQTT URLs.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -96,6 +97,12 @@ pub struct BrokerSource {
     pub max_pending_replies: usize,
     /// Whether another route forwards messages from this route's destination to the broker.
     pub is_two_way: bool,
+    /// Whether the route fills its spool during an outage, and then withholds acknowledgements.
+    pub spills: bool,
+    /// Whether the route must share the session of the sinks to recognize their messages.
+    pub needs_sink_session: bool,
+    /// A hash of the route's destination.
+    pub destination: u32,
 }
 
 impl BrokerSource {
@@ -108,6 +115,17 @@ impl BrokerSource {
             qos: 1,
             max_pending_replies: 4096,
             is_two_way: false,
+            spills: false,
+            needs_sink_session: false,
+            destination: 0,
+        }
+    }
+
+    /// Returns what the store records about the route.
+    pub(crate) fn reader_row(&self) -> ReaderRow {
+        ReaderRow {
+            route: self.route.id.as_str().to_owned(),
+            destination: self.destination,
         }
     }
 }

@@ -22,11 +22,12 @@ use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
 use super::driver::{AcceptedConnection, BrokerDriver};
 use super::handshake::{connect_packet, handshake};
-use super::reload::Updates;
+use super::metrics::BrokerMetrics;
+use super::reload::{Update, Updates};
 use super::session::ClientSession;
 use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
 use crate::io::close;
-use crate::store::BrokerRows;
+use crate::store::{BrokerRows, StoredSession};
 
 /// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
 /// several connections to identify a poison message, and its other messages wait meanwhile.
@@ -48,15 +49,25 @@ pub(super) struct BrokerConnection<D> {
     pub(super) client_id: ClientId,
     /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
     pub(super) has_persistent_routes: bool,
-    /// Whether the connection started without a route.
-    pub(super) is_unused: bool,
-    /// The store rows to use for the session if a reload adds a route that needs a persistent one.
-    pub(super) reserved_rows: Option<BrokerRows>,
+    /// The rows of the session, if there is a store.
+    rows: Option<BrokerRows>,
+    /// The content of these rows, until the session becomes persistent.
+    pub(super) stored: Option<StoredSession>,
     /// The largest payload that a route accepts from the broker.
     pub(super) max_message_bytes: usize,
     pub(super) drain: Duration,
     pub(super) history: ConnectionHistory,
     pub(super) updates: Arc<Updates>,
+}
+
+/// The parts from which a [`BrokerConnection`] is built.
+pub(super) struct ConnectionSetup {
+    pub(super) client_id: ClientId,
+    pub(super) update: Update,
+    pub(super) updates: Arc<Updates>,
+    pub(super) rows: Option<BrokerRows>,
+    pub(super) metrics: Arc<BrokerMetrics>,
+    pub(super) drain: Duration,
 }
 
 /// State collected from earlier connection attempts.
@@ -85,10 +96,74 @@ impl ConnectionHistory {
 }
 
 impl<D: Dial> BrokerConnection<D> {
+    /// Creates a connection that continues the `stored` session.
+    pub(super) fn new(dial: D, setup: ConnectionSetup, stored: Option<StoredSession>) -> Self {
+        let update = setup.update;
+        let pool = ServerPool::new(update.broker.urls.clone(), update.broker.reconnect);
+        let subscriptions = Arc::new(update.subscriptions);
+        let mut session = ClientSession::new(
+            update.broker,
+            setup.metrics,
+            subscriptions,
+            update.endpoints,
+        );
+        session.handover = update.handover;
+        let has_backlog = stored.is_some() && update.may_have_backlog;
+        let mut connection = Self {
+            dial,
+            pool,
+            session,
+            client_id: setup.client_id,
+            has_persistent_routes: false,
+            rows: setup.rows,
+            stored,
+            max_message_bytes: update.max_message_bytes,
+            drain: setup.drain,
+            history: ConnectionHistory::default(),
+            updates: setup.updates,
+        };
+        if update.has_persistent_routes || has_backlog {
+            connection.persist();
+        }
+        connection
+    }
+
+    /// Makes the session persistent, if it is not already.
+    fn persist(&mut self) {
+        if !std::mem::replace(&mut self.has_persistent_routes, true)
+            && let Some(rows) = &self.rows
+        {
+            rows.save_session(&self.session.broker.name, self.client_id.as_str());
+            self.session.restore(rows.clone(), self.stored.take());
+        }
+    }
+
+    /// Forgets an added session that is drained, and waits until a reload gives it a route again.
+    async fn retire(&mut self) {
+        info!(
+            client_id = self.client_id.as_str(),
+            "closed a session that no route uses"
+        );
+        if std::mem::take(&mut self.has_persistent_routes)
+            && let Some(rows) = &self.rows
+        {
+            rows.delete_session();
+        }
+        self.history = ConnectionHistory::default();
+        while self.session.handover.is_spare {
+            self.idle().await;
+        }
+    }
+
     /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
-        let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
-        keep_connected(&mut self, &pool, status, &shutdown).await;
+        while !shutdown.is_cancelled() {
+            let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
+            keep_connected(&mut self, &pool, status, &shutdown).await;
+            if !shutdown.is_cancelled() {
+                shutdown.run_until_cancelled(self.retire()).await;
+            }
+        }
         let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
         self.session.endpoints.on_disconnected(&state);
         if let Some(row) = self.session.held_row.take() {
@@ -253,11 +328,10 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     async fn idle(&mut self) {
         self.updates.available().await;
         while let Some(update) = self.updates.take() {
-            self.has_persistent_routes |= update.has_persistent_routes;
-            if let Some(rows) = self.reserved_rows.take_if(|_| self.has_persistent_routes) {
-                rows.save_session(&self.session.broker.name, self.client_id.as_str());
-                self.session.restore(rows, None);
+            if update.has_persistent_routes {
+                self.persist();
             }
+            self.session.handover = update.handover;
             let (broker, previous) = (update.broker, &self.session.broker);
             self.pool.clear_redirect();
             if Dialect::candidates(&broker) != Dialect::candidates(previous) {

@@ -4,22 +4,22 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::{ComponentContext, DeliveryClass, TaskScope};
-use weida_net::ServerPool;
+use weida_bridge::{ComponentContext, TaskScope};
 
-use super::config::{Broker, BrokerSink, BrokerSource, ClientConfig};
-use super::connection::{BrokerConnection, ConnectionHistory};
+use super::assignment::{MAX_ADDED_SESSIONS, SessionAssignment};
+use super::config::ClientConfig;
+use super::connection::{BrokerConnection, ConnectionSetup};
 use super::dial::{Dial, Tcp};
 use super::metrics::BrokerMetrics;
-use super::reload::Updates;
-use super::session::ClientSession;
-use crate::bridge::{BrokerEndpoints, HeldValuesRow, RouteAssignment};
-use crate::codec::ClientId;
+use super::reload::{Update, Updates};
+use crate::bridge::HeldValuesRow;
 use crate::error::RunError;
 use crate::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
 
@@ -30,18 +30,28 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The handle to the connections of one broker.
 pub struct MqttClient {
-    /// Pending configuration updates, one queue per connection.
-    pub(super) updates: Vec<Arc<Updates>>,
+    /// The broker's name.
+    pub(crate) name: Arc<str>,
+    pub(super) sessions: Arc<Mutex<ClientSessions>>,
+    /// Starts the connections that a reload adds.
+    pub(super) starter: mpsc::Sender<ConnectionSetup>,
     /// The configured client ID.
     pub(super) client_id: Option<String>,
-    /// Whether every connection has a persistent session or can start one.
-    pub(super) supports_persistence: bool,
+    pub(super) writer: Option<Arc<StoreWriter>>,
     pub(super) metrics: Arc<BrokerMetrics>,
+}
+
+/// The sessions of the active configuration.
+pub(super) struct ClientSessions {
+    pub(super) assignment: SessionAssignment,
+    /// Pending configuration updates, one queue per session.
+    pub(super) updates: Vec<Arc<Updates>>,
 }
 
 /// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
 pub struct ClientTask {
     connections: Vec<BrokerConnection<Tcp>>,
+    added: mpsc::Receiver<ConnectionSetup>,
     store: Option<(Arc<StoreWriter>, StoreLease)>,
     drain: Duration,
 }
@@ -58,8 +68,9 @@ impl MqttClient {
         cx: &ComponentContext,
     ) -> Result<(Self, ClientTask), ComponentError> {
         let (mut stored, lease) = lease_broker(cx, &config.broker.name).await?.unzip();
+        let (starter, added) = mpsc::channel(MAX_ADDED_SESSIONS);
         let (client, mut connections) =
-            Self::with_connections(config, cx, stored.as_mut(), || Tcp)?;
+            Self::with_connections(config, cx, stored.as_mut(), starter, || Tcp)?;
         if let Some(store) = &cx.process.store {
             for connection in &mut connections {
                 let (broker, id) = (&config.broker.name, connection.client_id.as_str());
@@ -70,6 +81,7 @@ impl MqttClient {
         }
         let task = ClientTask {
             connections,
+            added,
             store: stored.map(|stored| stored.writer).zip(lease),
             drain: config.drain_timeout,
         };
@@ -79,66 +91,46 @@ impl MqttClient {
     pub(super) fn with_connections<D: Dial>(
         config: &ClientConfig,
         cx: &ComponentContext,
-        stored: Option<&mut StoredBroker>,
+        mut stored: Option<&mut StoredBroker>,
+        starter: mpsc::Sender<ConnectionSetup>,
         dial: impl Fn() -> D,
     ) -> Result<(Self, Vec<BrokerConnection<D>>), ComponentError> {
         let broker = &config.broker;
         let metrics = Arc::new(BrokerMetrics::new(cx, &broker.name));
-        let client_ids = client_ids(broker, cx, stored.as_deref())?;
+        let sessions = stored.as_deref().map_or(&[][..], |stored| &stored.sessions);
+        let mut assignment = SessionAssignment::restore(broker, cx.process.gateway_id, sessions)?;
+        let updates = Update::for_sessions(&mut assignment, config, cx, &metrics, &[])?;
         let mut connections = Vec::new();
-        for (number, client_id) in client_ids.iter().enumerate() {
-            let routes = assign_routes(config, &client_ids, number, stored.as_deref());
-            // A session without routes of its own may still hold a backlog, for a route that was
-            // removed or moved to another connection.
-            let has_session = stored
-                .as_deref()
-                .is_some_and(|stored| stored.client_ids().any(|id| id == client_id.as_str()));
-            let may_have_backlog =
-                routes.sources.is_empty() || needs_session(&routes.other_sources, &[]);
-            let has_persistent_routes =
-                needs_session(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
-            let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
-            let mut broker = broker.clone();
-            // Only the first connection publishes availability, so that the connections do not
-            // overwrite each other's value.
-            let mqtt = &mut broker.options.mqtt;
-            mqtt.availability.take_if(|_| number > 0);
-            if number > 0 && mqtt.notification_topic.is_some() {
-                mqtt.notifications = Some(false);
-            }
-            let (endpoints, subscriptions) =
-                BrokerEndpoints::new(cx, &broker, &metrics, number, routes)?;
-            connections.push(BrokerConnection {
-                dial: dial(),
-                pool: ServerPool::new(broker.urls.clone(), broker.reconnect),
+        for (update, client_id) in updates.into_iter().zip(&assignment.client_ids) {
+            let (rows, session) = (stored.as_deref_mut())
+                .map(|stored| stored.session(&broker.name, client_id.as_str()))
+                .unzip();
+            let setup = ConnectionSetup {
                 client_id: client_id.clone(),
-                has_persistent_routes,
-                is_unused,
-                reserved_rows: None,
-                max_message_bytes: config.max_message_bytes(),
-                drain: config.drain_timeout,
-                history: ConnectionHistory::default(),
+                update,
                 updates: Arc::default(),
-                session: ClientSession::new(
-                    Arc::new(broker),
-                    Arc::clone(&metrics),
-                    Arc::new(subscriptions),
-                    endpoints,
-                ),
-            });
+                rows,
+                metrics: Arc::clone(&metrics),
+                drain: config.drain_timeout,
+            };
+            connections.push(BrokerConnection::new(dial(), setup, session.flatten()));
         }
+        let writer = stored.as_deref().map(|stored| Arc::clone(&stored.writer));
         if let Some(stored) = stored {
-            restore(&mut connections, stored);
+            adopt_unused_sessions(&mut connections, stored);
         }
+        let updates = connections
+            .iter()
+            .map(|connection| Arc::clone(&connection.updates));
         let client = Self {
-            updates: connections
-                .iter()
-                .map(|connection| Arc::clone(&connection.updates))
-                .collect(),
+            name: Arc::clone(&broker.name),
+            sessions: Arc::new(Mutex::new(ClientSessions {
+                assignment,
+                updates: updates.collect(),
+            })),
+            starter,
             client_id: broker.options.mqtt.client_id.clone(),
-            supports_persistence: connections
-                .iter()
-                .all(|connection| connection.has_persistent_routes || connection.is_unused),
+            writer,
             metrics,
         };
         Ok((client, connections))
@@ -164,6 +156,7 @@ impl ClientTask {
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
         let Self {
             connections,
+            mut added,
             store,
             drain,
         } = self;
@@ -178,16 +171,23 @@ impl ClientTask {
             });
         }
         let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
-        for (number, connection) in connections.into_iter().enumerate() {
-            let span = error_span!("broker", broker = %connection.session.broker.name, connection = number);
+        let spawn = |scope: &mut TaskScope, connection: BrokerConnection<Tcp>| {
+            let (broker, number) = (&connection.session.broker.name, scope.running());
+            let span = error_span!("broker", %broker, connection = number);
             let shutdown = scope.token().clone();
             scope.spawn(connection.run(shutdown).instrument(span));
+        };
+        for connection in connections {
+            spawn(&mut scope, connection);
         }
         let (mut panicked, mut store_error) = (false, None);
         while !shutdown.is_cancelled() && !panicked && scope.running() > 0 {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {}
+                Some(setup) = added.recv() => {
+                    spawn(&mut scope, BrokerConnection::new(Tcp, setup, None));
+                }
                 Some(result) = scope.join_next() => panicked |= result.is_err(),
                 Some(result) = writer_task.join_next(), if !writer_task.is_empty() => {
                     match result {
@@ -226,37 +226,21 @@ impl fmt::Debug for ClientTask {
     }
 }
 
-/// Returns whether a route needs more than QoS 0 at the broker.
-pub(super) fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
-    let is_reliable = |source: &BrokerSource| source.route.delivery == DeliveryClass::AtLeastOnce;
-    sources.iter().any(is_reliable) || sinks.iter().any(|sink| sink.to.qos.get() > 0)
-}
-
-/// Gives each connection its stored session. The first one also adopts the unsent messages of
-/// sessions whose client IDs are no longer in use.
-fn restore<D: Dial>(connections: &mut [BrokerConnection<D>], stored: &mut StoredBroker) {
-    for connection in connections
-        .iter_mut()
-        .filter(|connection| connection.has_persistent_routes || connection.is_unused)
-    {
-        let (broker, client_id) = (
-            &connection.session.broker.name,
-            connection.client_id.as_str(),
-        );
-        let (rows, session) = stored.session(broker, client_id);
-        if connection.has_persistent_routes {
-            rows.save_session(broker, client_id);
-            connection.session.restore(rows, session);
-        } else {
-            connection.reserved_rows = Some(rows);
-        }
-    }
-    let Some(connection) = connections
-        .iter_mut()
-        .find(|connection| connection.has_persistent_routes)
-    else {
+/// Gives the first persistent connection the unsent messages of the stored sessions that no
+/// connection continues.
+fn adopt_unused_sessions<D: Dial>(
+    connections: &mut [BrokerConnection<D>],
+    stored: &mut StoredBroker,
+) {
+    let mut candidates = connections.iter();
+    let Some(first) = candidates.position(|connection| connection.has_persistent_routes) else {
         return;
     };
+    let unused = connections
+        .iter_mut()
+        .filter_map(|connection| connection.stored.take());
+    stored.sessions.extend(unused);
+    let connection = &mut connections[first];
     for old_session in stored.sessions.drain(..) {
         if !old_session.filters.is_empty() {
             let (broker, client_id) = (
@@ -270,58 +254,4 @@ fn restore<D: Dial>(connections: &mut [BrokerConnection<D>], stored: &mut Stored
         }
         connection.session.adopt(old_session);
     }
-}
-
-/// Returns the client ID of each connection. A stored session takes precedence over the default,
-/// so that its backlog is kept.
-fn client_ids(
-    broker: &Broker,
-    cx: &ComponentContext,
-    stored: Option<&StoredBroker>,
-) -> Result<Vec<ClientId>, ComponentError> {
-    let (mqtt, gateway) = (&broker.options.mqtt, cx.process.gateway_id);
-    let stored = stored.and_then(|stored| stored.client_ids().min());
-    let connections = mqtt.connections.get();
-    let base = match (&mqtt.client_id, stored) {
-        (Some(configured), _) => configured.clone(),
-        (None, Some(stored)) if connections == 1 => stored.to_owned(),
-        (None, Some(stored)) => stored.strip_suffix("-1").unwrap_or(stored).to_owned(),
-        (None, None) if broker.options.shares_server => format!("weida-{gateway}-{}", broker.name),
-        (None, None) => format!("weida-{gateway}"),
-    };
-    let ids = (1..=connections).map(|number| match connections {
-        1 => ClientId::parse(&base),
-        _ => ClientId::parse(&format!("{base}-{number}")),
-    });
-    Ok(ids.collect::<Result<_, _>>()?)
-}
-
-/// Returns the routes of connection `number`. A source stays with the stored session that has one
-/// of its filters, because the broker holds its backlog there. Other routes are distributed
-/// round-robin.
-fn assign_routes(
-    config: &ClientConfig,
-    client_ids: &[ClientId],
-    number: usize,
-    stored: Option<&StoredBroker>,
-) -> RouteAssignment {
-    let connections = client_ids.len();
-    let mut assignment = RouteAssignment::default();
-    for (index, source) in config.sources.iter().enumerate() {
-        let has_filter = |number: &usize| {
-            let (client_id, mut filters) = (client_ids[*number].as_str(), source.filters.iter());
-            stored.is_some_and(|stored| filters.any(|filter| stored.has_filter(client_id, filter)))
-        };
-        let round_robin = index % connections;
-        let owner = (0..connections)
-            .map(|offset| (round_robin + offset) % connections)
-            .find(has_filter);
-        match owner.unwrap_or(round_robin) == number {
-            true => assignment.sources.push(source.clone()),
-            false => assignment.other_sources.push(source.clone()),
-        }
-    }
-    let sinks = config.sinks.iter().skip(number).step_by(connections);
-    assignment.sinks = sinks.cloned().collect();
-    assignment
 }

@@ -12,6 +12,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -23,11 +24,12 @@ use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
 use super::subscriptions::{BrokerSubscriber, SubscriberOptions, SubscriptionStatus};
 use crate::bridge::PublishDefect;
-use crate::codec::{Packet, PacketType, ReasonCode, Suback};
+use crate::codec::{Packet, PacketType, ReasonCode, Suback, TopicFilter};
 use crate::config::QosCap;
 use crate::io::{ReadBuffer, WriteBuffer};
 use crate::session::{CommitWaiter, JournalToken};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
+use weida_bridge::BoxFuture;
 use weida_bridge::status::ConnectionStatus;
 use weida_net::{DisconnectKind, OpenConnection};
 
@@ -37,6 +39,8 @@ const BATCH_BYTES: usize = 64 << 10;
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 /// Number of loop iterations before the task yields.
 const ROUNDS_PER_POLL: usize = 8;
+/// A session has no backlog if the broker answers a ping, but has sent no message for this long.
+const DRAINED_AFTER: Duration = Duration::from_secs(10);
 
 /// A connection that the broker has accepted with CONNACK.
 pub(super) struct AcceptedConnection<S> {
@@ -60,6 +64,8 @@ pub(super) struct BrokerDriver<'a, S> {
     dialect: Dialect,
     state_message: Option<StateMessage>,
     subscriber: BrokerSubscriber,
+    /// Yields the filters to unsubscribe, once the other sessions have subscribed.
+    handover: Option<BoxFuture<'static, Vec<TopicFilter>>>,
     /// The latest time until which resent values wait for the broker's retained set.
     delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
@@ -85,6 +91,8 @@ pub(super) struct BrokerDriver<'a, S> {
     acked_at: Instant,
     /// Whether backpressure from the routes has been reported.
     is_backpressured: bool,
+    /// Keeps the alarm raised while that backpressure stops other routes too.
+    shared_stall: Option<Arc<Instant>>,
     /// When a message was first left for the broker to redeliver.
     requeued_at: Option<Instant>,
     /// The deadline and reason of a planned disconnect.
@@ -130,7 +138,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         let sources = &mut session.endpoints.sources;
         sources.poll_resync(&Context::from_waker(Waker::noop()));
         subscriber.want_retained(&sources.start_resync(true));
-        subscriber.subscribe_all(&session.filters.removed());
+        let mut stale = session.filters.removed();
+        let handover = session.handover.delay(&mut stale);
+        subscriber.subscribe_all(&stale);
         // No Local matters only to a connection that also publishes.
         let can_replace = (granted.shared && granted.subscription_ids) || !granted.version.is_v5();
         let has_no_local = dialect.has_no_local(broker.mqtt());
@@ -151,6 +161,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             dialect,
             state_message,
             subscriber,
+            handover,
+            shared_stall: None,
             delay_limit: None,
             deferred_acks: VecDeque::new(),
             waiter,
@@ -268,6 +280,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         outbox.unfinished() == 0 && inbox.len() == 0 && endpoints.is_idle() && is_flushed
     }
 
+    /// Returns whether this is an added session that has no routes and no backlog any more.
+    fn is_obsolete(&self) -> bool {
+        self.session.handover.is_spare
+            && self.session.filters.is_empty()
+            && self.session.retry_queue.is_empty()
+            && self.requeued_at.is_none()
+            && self.acked_at + DRAINED_AFTER <= self.now
+            && self.is_done()
+    }
+
     /// Returns whether reading is paused. Each condition can clear without further input from the
     /// broker, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
@@ -367,7 +389,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                     self.session.metrics.status.set_rtt(rtt);
                 }
                 self.on_pingresp();
-                Ok(())
+                match self.is_obsolete() {
+                    true => Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN)),
+                    false => Ok(()),
+                }
             }
             ServerEvent::Disconnect(disconnect) => Err(CloseReason::from_disconnect(disconnect)),
             ServerEvent::Accepted(_) | ServerEvent::Refused(_) => Ok(()),
@@ -398,6 +423,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     /// Sends the next SUBSCRIBE and UNSUBSCRIBE packets once their filters are committed to the
     /// store.
     fn subscribe(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        if let Some(handover) = &mut self.handover
+            && let Poll::Ready(stale) = handover.as_mut().poll(cx)
+        {
+            self.handover = None;
+            self.subscriber.queue_unsubscribe(&stale);
+        }
         let token = self.session.filters.commit_token();
         if self.is_committed(token, cx) {
             self.send_subscription_requests()?;
@@ -423,6 +454,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             return;
         }
         self.subscribed = true;
+        self.session.handover.subscribed.cancel();
         for filter in self.subscriber.refused() {
             self.session.filters.refused(filter);
         }

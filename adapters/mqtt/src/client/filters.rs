@@ -10,7 +10,7 @@ use super::subscriptions::{Replacement, subscription_id};
 use crate::codec::{SubscribeOptions, TopicFilter};
 use crate::session::JournalToken;
 use crate::store::BrokerRows;
-use crate::store::rows::FilterRow;
+use crate::store::rows::{FilterRow, ReaderRow};
 
 /// Maximum length of a filter's `outlived` list. Dropping an entry can cause duplicates.
 const MAX_OUTLIVED: usize = 64;
@@ -39,6 +39,7 @@ struct SessionFilter {
     removed: bool,
     /// Higher for a filter that was added later. See [`SessionFilters::generation`].
     generation: Option<u32>,
+    readers: Vec<ReaderRow>,
 }
 
 impl SessionFilter {
@@ -49,6 +50,7 @@ impl SessionFilter {
             outlived: Vec::new(),
             removed: false,
             generation: None,
+            readers: Vec::new(),
         }
     }
 
@@ -63,6 +65,7 @@ impl SessionFilter {
                 outlived: self.outlived.clone(),
                 removed: self.removed,
                 generation: self.generation,
+                readers: self.readers.clone(),
                 ..FilterRow::new(self.filter.as_str(), options, Some(id))
             })
         })
@@ -80,6 +83,7 @@ impl SessionFilters {
                 outlived: row.outlived.clone(),
                 removed: row.removed,
                 generation: row.generation,
+                readers: row.readers.clone(),
             })
         });
         Self {
@@ -186,6 +190,34 @@ impl SessionFilters {
             }
             self.commit_token = entry.write(rows);
         }
+    }
+
+    /// Records which routes read each filter. Nothing waits for this write.
+    pub(super) fn set_readers(&mut self, readers: impl Fn(&TopicFilter) -> Vec<ReaderRow>) {
+        for entry in self.filters.iter_mut().filter(|entry| !entry.removed) {
+            let readers = readers(&entry.filter);
+            if entry.readers != readers {
+                entry.readers = readers;
+                entry.write(self.rows.as_ref());
+            }
+        }
+    }
+
+    /// If no filter of an existing session is known, assumes that it has these. The store may have
+    /// been lost, and a subscription in two sessions would deliver every message twice.
+    pub(super) fn assume_if_unknown<'a>(&mut self, filters: impl Iterator<Item = &'a TopicFilter>) {
+        if !self.filters.is_empty() {
+            return;
+        }
+        for filter in filters {
+            if !self.current().any(|known| known == filter) {
+                self.filters.push(SessionFilter::new(filter.clone(), false));
+            }
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.filters.is_empty()
     }
 
     /// Returns the subscriptions to create again because they may have No Local. Mosquitto 2.0

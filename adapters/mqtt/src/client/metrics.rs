@@ -1,5 +1,10 @@
 //! The counters of one broker.
 
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use weida_bridge::ComponentContext;
 use weida_bridge::metrics::{MetricsScope, label};
 use weida_bridge::status::BrokerStatus;
@@ -22,6 +27,8 @@ pub struct BrokerMetrics {
     pub retained_known: Counter,
     /// Acknowledgements that matched no message.
     pub unmatched_acks: Counter,
+    /// When a session with several readers stalled. The stalled connections keep it alive.
+    shared_stall: Mutex<Weak<Instant>>,
 }
 
 impl BrokerMetrics {
@@ -34,8 +41,23 @@ impl BrokerMetrics {
             echoes: Counter::new(&scope, &metrics::ECHOES, &[]),
             retained_known: Counter::new(&scope, &metrics::RETAINED_KNOWN, &[]),
             unmatched_acks: Counter::new(&scope, &metrics::UNMATCHED_ACKS, &[]),
+            shared_stall: Mutex::default(),
             scope,
         }
+    }
+
+    /// Records that one route stalls the other routes of its session, until the result is dropped.
+    pub(super) fn start_shared_stall(&self, now: Instant) -> Arc<Instant> {
+        let mut current = self.shared_stall.lock();
+        let since = current.upgrade().unwrap_or_else(|| Arc::new(now));
+        *current = Arc::downgrade(&since);
+        since
+    }
+
+    /// Returns for how long a route has been stalling the other routes of its session.
+    pub(crate) fn shared_stall(&self) -> Option<Duration> {
+        let since = self.shared_stall.lock().upgrade();
+        since.map(|since| since.elapsed())
     }
 
     pub(super) fn suback(&self, code: ReasonCode) {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `config` | settings of a broker and its routes |
 //! | `connector` | builds and runs the connections to one broker |
+//! | `assignment` | which session serves which route |
 //! | `connection` | reconnect loop: protocol version, redirects, backoff |
 //! | `dial`, `handshake` | transport, and the CONNECT/CONNACK exchange |
 //! | `dialect` | choice of the protocol version and of Mosquitto's bridge extensions |
@@ -18,6 +19,7 @@
 //! | `probe` | connection test |
 //! | `metrics` | counters of one broker |
 
+mod assignment;
 mod close_reason;
 mod config;
 mod connection;

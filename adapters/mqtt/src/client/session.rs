@@ -17,6 +17,7 @@ use super::filters::SessionFilters;
 use super::inbox::Inbox;
 use super::metrics::BrokerMetrics;
 use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
+use super::reload::Handover;
 use super::retained::RetainedTracker;
 use super::subscriptions::Subscriptions;
 use crate::bridge::{BrokerEndpoints, HeldValuesRow, PendingDelivery};
@@ -60,6 +61,7 @@ pub(super) struct ClientSession {
     /// forwarded: an earlier process subscribed to them, or our last messages may have been lost.
     pub(super) uncertain: Vec<TopicFilter>,
     pub(super) held_row: Option<HeldValuesRow>,
+    pub(super) handover: Handover,
 }
 
 impl ClientSession {
@@ -87,6 +89,7 @@ impl ClientSession {
             skips_publishes: false,
             uncertain: Vec::new(),
             held_row: None,
+            handover: Handover::default(),
         }
     }
 
@@ -340,6 +343,12 @@ impl ClientSession {
                 self.outbox_store.renumber(stored_copy, seq);
             }
         }
+        let configured: Vec<_> = self.subscriptions.filters().collect();
+        if session_present && self.is_inherited.is_none() {
+            let elsewhere = self.endpoints.sources.filters_elsewhere();
+            self.filters
+                .assume_if_unknown(elsewhere.filter(|filter| !configured.contains(filter)));
+        }
         self.is_inherited.get_or_insert(session_present);
         if !session_present {
             self.is_inherited = Some(false);
@@ -347,9 +356,10 @@ impl ClientSession {
         self.metrics
             .status
             .set_send_window(granted.send_window.into());
-        let configured: Vec<_> = self.subscriptions.filters().collect();
         let no_local = dialect.has_no_local(self.broker.mqtt());
         self.filters.update(&configured, no_local, may_have_session);
+        self.filters
+            .set_readers(|filter| self.endpoints.sources.readers(filter));
         self.update_filter_history();
     }
 

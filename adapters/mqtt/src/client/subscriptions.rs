@@ -307,7 +307,7 @@ impl BrokerSubscriber {
             .extend(packets.map(|entries| Request::Subscribe(entries.to_vec())));
     }
 
-    fn queue_unsubscribe(&mut self, filters: &[TopicFilter]) {
+    pub(super) fn queue_unsubscribe(&mut self, filters: &[TopicFilter]) {
         let packets = filters.chunks(MAX_FILTERS_PER_PACKET);
         self.backlog
             .extend(packets.map(|filters| Request::Unsubscribe(filters.to_vec())));

@@ -3,6 +3,7 @@
 mod delivery;
 mod dialects;
 mod filter_lists;
+mod isolation;
 mod limits;
 mod loops;
 mod malformed;
@@ -20,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -37,6 +39,7 @@ use weida_bridge::{
 };
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
+use super::connection::BrokerConnection;
 use super::dial::Dial;
 use super::{Broker, BrokerMetrics, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::MQTT;
@@ -215,13 +218,15 @@ impl Fixture {
     ) -> Self {
         let (sender, streams) = mpsc::channel(16);
         let dials = Arc::new(AtomicUsize::new(0));
-        let dial = || MemoryDial {
+        let counter = Arc::clone(&dials);
+        let dial = move || MemoryDial {
             streams: sender.clone(),
-            dials: Arc::clone(&dials),
+            dials: Arc::clone(&counter),
         };
+        let (starter, mut added) = mpsc::channel(1);
         let (config, cx) = (config(broker, sources, sinks), context(&route_table, None));
-        let (client, mut connections) =
-            MqttClient::with_connections(&config, &cx, stored.as_mut(), dial).unwrap();
+        let (client, connections) =
+            MqttClient::with_connections(&config, &cx, stored.as_mut(), starter, &dial).unwrap();
         let stop = CancellationToken::new();
         let (mut tasks, mut writer_task) = (JoinSet::new(), JoinSet::new());
         if let Some(StoredBroker { writer, .. }) = stored {
@@ -229,8 +234,19 @@ impl Fixture {
             writer_task
                 .spawn(async move { writer.run(BodyRefCounts::default(), never).await.unwrap() });
         }
-        let connection = connections.remove(0);
-        tasks.spawn(connection.run(stop.clone()));
+        let shutdown = stop.clone();
+        tasks.spawn(async move {
+            let run = |connection: BrokerConnection<_>| connection.run(shutdown.clone());
+            let mut running: FuturesUnordered<_> = connections.into_iter().map(run).collect();
+            while !running.is_empty() {
+                tokio::select! {
+                    Some(setup) = added.recv() => {
+                        running.push(run(BrokerConnection::new(dial(), setup, None)));
+                    }
+                    _ = running.next() => {}
+                }
+            }
+        });
         Self {
             route_table,
             metrics: Arc::clone(client.metrics()),
@@ -254,8 +270,8 @@ impl Fixture {
             config(broker(), sources, sinks),
             context(&self.route_table, None),
         );
-        let unchanged = unchanged.iter().map(|&route| route.into()).collect();
-        self.client.prepare(&next, &cx, unchanged).unwrap()();
+        let unchanged: Vec<_> = unchanged.iter().map(|&route| route.into()).collect();
+        self.client.prepare(&next, &cx, &unchanged).unwrap()();
     }
 
     /// Returns why a route's endpoint is not connected.

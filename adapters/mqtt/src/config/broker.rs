@@ -29,7 +29,8 @@ pub struct BrokerOptions {
 #[serde(default)]
 pub struct BrokerMqtt {
     /// The client ID, which identifies the session at the broker. The default is the ID of the
-    /// stored session with this broker, or else `weida-` and the gateway's ID.
+    /// stored session with this broker, or else `weida-` and the gateway's ID. If it is set, a
+    /// route that spills does not get a session of its own.
     pub client_id: Option<String>,
     /// The protocol version.
     pub version: VersionChoice,

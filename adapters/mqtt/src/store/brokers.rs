@@ -36,37 +36,15 @@ pub(super) fn broker_of<'a>(row: &'a SessionRow<'_>) -> Option<&'a str> {
 }
 
 impl StoredBroker {
-    pub(crate) fn client_ids(&self) -> impl Iterator<Item = &str> {
-        self.sessions.iter().map(|session| &*session.row.client_id)
-    }
-
-    /// Returns whether a stored session has subscribed to `filter`.
-    pub(crate) fn has_filter(&self, client_id: &str, filter: &TopicFilter) -> bool {
-        let sessions = self
-            .sessions
-            .iter()
-            .filter(|session| session.row.client_id == client_id);
-        sessions
-            .flat_map(|session| &session.filters)
-            .any(|row| row.filter == filter.as_str())
-    }
-
     /// Returns the handle to a session's rows, and its stored state if there is any.
     pub(crate) fn session(
         &mut self,
         broker: &str,
         client_id: &str,
     ) -> (BrokerRows, Option<StoredSession>) {
-        let key = StoredKey(key_hash(&[
-            b"mqtt-broker",
-            broker.as_bytes(),
-            client_id.as_bytes(),
-        ]));
-        let index = self.sessions.iter().position(|session| session.key == key);
-        let rows = BrokerRows {
-            writer: Arc::clone(&self.writer),
-            key,
-        };
+        let rows = BrokerRows::new(&self.writer, broker, client_id);
+        let mut sessions = self.sessions.iter();
+        let index = sessions.position(|session| session.key == rows.key);
         (rows, index.map(|index| self.sessions.swap_remove(index)))
     }
 }
@@ -79,6 +57,14 @@ pub(crate) struct BrokerRows {
 }
 
 impl BrokerRows {
+    pub(crate) fn new(writer: &Arc<StoreWriter>, broker: &str, client_id: &str) -> Self {
+        let parts = [b"mqtt-broker", broker.as_bytes(), client_id.as_bytes()];
+        Self {
+            writer: Arc::clone(writer),
+            key: StoredKey(key_hash(&parts)),
+        }
+    }
+
     /// Returns the persister for the session's messages.
     pub(crate) fn persister(&self) -> Persister {
         let journal = Arc::clone(&self.writer) as Arc<dyn Journal>;
@@ -103,6 +89,12 @@ impl BrokerRows {
         };
         let value = encode_row(&key, &row);
         self.writer.put(key, Some(value), AwaitedBy::Session, false);
+    }
+
+    /// Deletes the session row.
+    pub(crate) fn delete_session(&self) {
+        self.writer
+            .put(keys::session(self.key), None, AwaitedBy::None, false);
     }
 
     /// Writes the row of a subscription. SUBSCRIBE and UNSUBSCRIBE wait for it.

@@ -167,6 +167,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         if !is_blocked {
             info!("resumed receiving from the broker");
         }
+        let stalls_others = is_blocked && session.endpoints.sources.has_several_subscribers();
+        self.shared_stall = stalls_others.then(|| session.metrics.start_shared_stall(self.now));
         session.endpoints.sources.set_starved(reason.as_ref());
         let status = is_blocked.then_some(BACKPRESSURE_STATUS);
         self.status

@@ -123,9 +123,7 @@ async fn changing_the_client_id_needs_a_restart() {
     let mut peer = fixture.accept_connection(false).await;
     let mut next = config(broker(), Vec::new(), Vec::new());
     next.broker.options.mqtt.client_id = Some("other".into());
-    let prepared = fixture
-        .client
-        .prepare(&next, &route_table.context(), Vec::new());
+    let prepared = fixture.client.prepare(&next, &route_table.context(), &[]);
     let error = prepared.err().unwrap();
     assert!(error.needs_restart);
     assert_eq!(error.key.as_deref(), Some("broker.b.mqtt.client_id"));
@@ -156,11 +154,8 @@ async fn the_first_route_of_a_broker_starts_a_stored_session() {
     peer.expect_subscribe().await;
     assert!(!peer.connect.unwrap().clean_start);
     fixture.kill().await;
-    assert!(
-        load_stored_broker(&store)
-            .await
-            .has_filter("gw", &TopicFilter::parse("a/#").unwrap())
-    );
+    let stored = load_stored_broker(&store).await;
+    assert_eq!(stored.sessions[0].filters[0].filter, "a/#");
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,5 +177,5 @@ async fn re_added_broker_restores_its_stored_session() {
         .await
         .unwrap();
     let (second, _) = lease_broker(&cx, &name).await.unwrap().unwrap();
-    assert!(second.client_ids().eq(["gw"]));
+    assert_eq!(second.sessions[0].row.client_id, "gw");
 }

@@ -77,8 +77,9 @@ async fn connections_share_the_routes_and_have_distinct_client_ids() {
     let mut broker = broker();
     broker.options.mqtt.connections = Count::new(2);
     let config = config(broker, sources, Vec::new());
+    let (cx, starter) = (route_table.context(), mpsc::channel(1).0);
     let (_, connections) =
-        MqttClient::with_connections(&config, &route_table.context(), None, || Tcp).unwrap();
+        MqttClient::with_connections(&config, &cx, None, starter, || Tcp).unwrap();
     let mut seen = Vec::new();
     for connection in connections {
         let filters = connection.session.subscriptions.filters();

@@ -1,0 +1,299 @@
+//! Assigns the routes of a broker to sessions. Each session has its own connection and client ID.
+//!
+//! A session acknowledges in order, so a route whose spool is full stops all routes that read the
+//! same session. A route that spills therefore gets a session in which no other route reads.
+//!
+//! | Sessions | Client ID | Routes |
+//! | --- | --- | --- |
+//! | the `mqtt.connections` *configured* ones | `ID`, or `ID-1`, `ID-2`, ... | all sinks, and sources |
+//! | *added* ones | `ID-session-2`, `ID-session-3`, ... | sources that fit no other session |
+//!
+//! The broker holds a route's backlog in its session, so a route is placed only once. It then
+//! stays, whatever happens to its name, filters or `overflow`. The exception is a route that starts
+//! to read what a sink publishes: it moves to a configured session, where echoes are recognized.
+
+use std::cmp::Reverse;
+
+use weida_bridge::GatewayId;
+use weida_bridge::adapter::ComponentError;
+
+use super::config::{Broker, BrokerSource, ClientConfig};
+use crate::bridge::{REPLY_PREFIX, RouteAssignment};
+use crate::codec::{ClientId, TopicFilter};
+use crate::config::{VersionChoice, intersects};
+use crate::store::StoredSession;
+use crate::store::rows::ReaderRow;
+
+/// Maximum number of added sessions. Further routes share one.
+pub(super) const MAX_ADDED_SESSIONS: usize = 64;
+/// The text in front of the number in the client ID of an added session.
+const ADDED_INFIX: &str = "-session-";
+
+/// The sessions with one broker, and the subscriptions that routes have in them.
+#[derive(Debug, Clone)]
+pub(super) struct SessionAssignment {
+    base_id: String,
+    /// The client ID of each session. The configured sessions come first.
+    pub(super) client_ids: Vec<ClientId>,
+    pub(super) configured: usize,
+    subscriptions: Vec<RouteSubscription>,
+}
+
+/// One filter of one route.
+#[derive(Debug, Clone)]
+struct RouteSubscription {
+    session: usize,
+    filter: TopicFilter,
+    /// `None` if an earlier build stored it. Any number of routes may then have used it.
+    reader: Option<ReaderRow>,
+}
+
+impl RouteSubscription {
+    fn overlaps(&self, source: &BrokerSource) -> bool {
+        let mut filters = source.filters.iter();
+        filters.any(|filter| intersects(filter.pattern(), self.filter.pattern()))
+    }
+
+    /// Returns the evidence that `source` is the route that had this subscription, strongest
+    /// first, or `None` if the two are unrelated.
+    fn similarity(&self, source: &BrokerSource) -> Option<[bool; 5]> {
+        let (reader, overlaps) = (self.reader.as_ref(), self.overlaps(source));
+        let name = reader.is_some_and(|reader| reader.route == source.route.id.as_str());
+        let destination = reader.is_some_and(|reader| reader.destination == source.destination);
+        let filter = source.filters.contains(&self.filter);
+        (overlaps || name).then_some([overlaps, name && destination, filter, destination, name])
+    }
+}
+
+/// The kinds of reader that a session has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct SessionReaders {
+    spilling: bool,
+    other: bool,
+}
+
+impl SessionReaders {
+    const fn of(source: &BrokerSource) -> Self {
+        Self {
+            spilling: source.spills,
+            other: !source.spills,
+        }
+    }
+
+    const fn add(&mut self, source: &BrokerSource) {
+        self.spilling |= source.spills;
+        self.other |= !source.spills;
+    }
+}
+
+impl SessionAssignment {
+    /// Continues with the `stored` sessions. Their client ID takes precedence over the default, so
+    /// that their backlog is kept.
+    pub(super) fn restore(
+        broker: &Broker,
+        gateway: GatewayId,
+        stored: &[StoredSession],
+    ) -> Result<Self, ComponentError> {
+        let (mqtt, configured) = (broker.mqtt(), broker.mqtt().connections.get());
+        let stored_ids = stored.iter().map(|session| &*session.row.client_id);
+        let (mut added, others): (Vec<_>, Vec<_>) =
+            stored_ids.partition(|id| base_of_added(id).is_some());
+        added.sort_unstable();
+        let stored_base = match others.into_iter().min() {
+            Some(id) if configured > 1 => Some(id.strip_suffix("-1").unwrap_or(id)),
+            Some(id) => Some(id),
+            None => added.first().copied().and_then(base_of_added),
+        };
+        let base_id = match mqtt.client_id.as_deref().or(stored_base) {
+            Some(id) => id.to_owned(),
+            None if broker.options.shares_server => format!("weida-{gateway}-{}", broker.name),
+            None => format!("weida-{gateway}"),
+        };
+        added.retain(|id| mqtt.client_id.is_none() || base_of_added(id) == Some(&*base_id));
+        let client_ids = (1..=configured).map(|number| match configured {
+            1 => ClientId::parse(&base_id),
+            _ => ClientId::parse(&format!("{base_id}-{number}")),
+        });
+        let client_ids = client_ids.chain(added.into_iter().map(ClientId::parse));
+        let client_ids: Vec<_> = client_ids.collect::<Result<_, _>>()?;
+        let mut subscriptions = Vec::new();
+        for (session, client_id) in client_ids.iter().enumerate() {
+            let has_id = |stored: &&StoredSession| stored.row.client_id == client_id.as_str();
+            let rows = stored
+                .iter()
+                .filter(has_id)
+                .flat_map(|stored| &stored.filters);
+            for row in rows.filter(|row| !row.removed && !row.filter.starts_with(REPLY_PREFIX)) {
+                let Ok(filter) = TopicFilter::parse(&row.filter) else {
+                    continue;
+                };
+                let unknown = row.readers.is_empty().then_some(None);
+                let readers = row.readers.iter().cloned().map(Some).chain(unknown);
+                subscriptions.extend(readers.map(|reader| RouteSubscription {
+                    session,
+                    filter: filter.clone(),
+                    reader,
+                }));
+            }
+        }
+        Ok(Self {
+            base_id,
+            client_ids,
+            configured,
+            subscriptions,
+        })
+    }
+
+    /// Assigns the routes of `config`, adding sessions as needed. Returns each session's routes.
+    pub(super) fn assign(
+        &mut self,
+        config: &ClientConfig,
+    ) -> Result<Vec<RouteAssignment>, ComponentError> {
+        let previous_sessions = self.previous_sessions(&config.sources);
+        let owners = self.place(config, previous_sessions.clone())?;
+        let mut routes = Vec::new();
+        routes.resize_with(self.client_ids.len(), RouteAssignment::default);
+        for (index, sink) in config.sinks.iter().enumerate() {
+            routes[index % self.configured].sinks.push(sink.clone());
+        }
+        let previous = std::mem::take(&mut self.subscriptions);
+        for (index, (source, owner)) in config.sources.iter().zip(owners).enumerate() {
+            // The route's own session has the backlog of the filters that it already had. For the
+            // others, any session may have one under a filter that has been removed.
+            let mut newcomer = source.clone();
+            if previous_sessions[index] == Some(owner) {
+                newcomer.filters.retain(|filter| {
+                    let mut previous = previous.iter();
+                    !previous.any(|old| old.session == owner && old.filter == *filter)
+                });
+            }
+            routes[owner].has_new_filters |= !newcomer.filters.is_empty();
+            for (session, routes) in routes.iter_mut().enumerate() {
+                match session == owner {
+                    true => routes.sources.push(source.clone()),
+                    false => routes.other_sources.push(newcomer.clone()),
+                }
+            }
+            let filters = source.filters.iter();
+            self.subscriptions
+                .extend(filters.map(|filter| RouteSubscription {
+                    session: owner,
+                    filter: filter.clone(),
+                    reader: Some(source.reader_row()),
+                }));
+        }
+        Ok(routes)
+    }
+
+    /// Returns the session of each source. `owners` are their previous sessions.
+    fn place(
+        &mut self,
+        config: &ClientConfig,
+        mut owners: Vec<Option<usize>>,
+    ) -> Result<Vec<usize>, ComponentError> {
+        let (sources, configured) = (&config.sources, self.configured);
+        // All routes of a session move together, because they may share a subscription.
+        let must_move: Vec<_> = (sources.iter().zip(&owners))
+            .filter_map(|(source, owner)| owner.filter(|_| source.needs_sink_session))
+            .filter(|session| *session >= configured)
+            .collect();
+        let mut readers = vec![SessionReaders::default(); self.client_ids.len()];
+        for (index, sink) in config.sinks.iter().enumerate() {
+            readers[index % configured].other |= sink.awaits_replies();
+        }
+        for (index, (source, owner)) in sources.iter().zip(&mut owners).enumerate() {
+            if owner.map_or(source.needs_sink_session, |session| {
+                must_move.contains(&session)
+            }) {
+                *owner = Some(index % configured);
+            }
+            if let Some(session) = *owner {
+                readers[session].add(source);
+            }
+        }
+        let mqtt = config.broker.mqtt();
+        // MQTT 3.1 limits client IDs to 23 bytes.
+        let may_isolate = mqtt.client_id.is_none() && mqtt.version != VersionChoice::V31;
+        let mut unplaced: Vec<_> = (0..sources.len())
+            .filter(|index| owners[*index].is_none())
+            .collect();
+        unplaced.sort_by_key(|index| sources[*index].spills);
+        for index in unplaced {
+            let source = &sources[index];
+            let round_robin = (0..configured).map(|offset| (index + offset) % configured);
+            let find = |wanted: SessionReaders| {
+                let mut sessions = round_robin.clone().chain(configured..readers.len());
+                sessions.find(|session| readers[*session] == wanted)
+            };
+            let (empty, alike) = (
+                find(SessionReaders::default()),
+                find(SessionReaders::of(source)),
+            );
+            let fitting = match source.spills {
+                true => empty,
+                false if !readers[index % configured].spilling => Some(index % configured),
+                false => alike.or(empty),
+            };
+            let session = match fitting {
+                Some(session) => session,
+                None if may_isolate && readers.len() < configured + MAX_ADDED_SESSIONS => {
+                    self.add_session()?;
+                    readers.push(SessionReaders::default());
+                    readers.len() - 1
+                }
+                None => alike.unwrap_or(index % configured),
+            };
+            readers[session].add(source);
+            owners[index] = Some(session);
+        }
+        Ok(owners.into_iter().flatten().collect())
+    }
+
+    /// Returns the session in which each source subscribed before, possibly under another name or
+    /// with other filters.
+    fn previous_sessions(&self, sources: &[BrokerSource]) -> Vec<Option<usize>> {
+        let mut pairs = Vec::new();
+        for (index, source) in sources.iter().enumerate() {
+            for (position, old) in self.subscriptions.iter().enumerate() {
+                // Earlier builds assigned routes with equal filters round-robin.
+                let is_round_robin = old.session == index % self.configured;
+                let score = old.similarity(source).map(|score| (score, is_round_robin));
+                pairs.extend(score.map(|score| (Reverse(score), index, position)));
+            }
+        }
+        pairs.sort_unstable();
+        let mut sessions = vec![None; sources.len()];
+        let mut is_taken = vec![false; self.subscriptions.len()];
+        for (_, index, position) in pairs {
+            if sessions[index].is_some() || is_taken[position] {
+                continue;
+            }
+            let best = &self.subscriptions[position];
+            sessions[index] = Some(best.session);
+            if best.reader.is_some() {
+                for (old, is_taken) in self.subscriptions.iter().zip(&mut is_taken) {
+                    *is_taken |= old.reader == best.reader && old.overlaps(&sources[index]);
+                }
+            }
+        }
+        sessions
+    }
+
+    fn add_session(&mut self) -> Result<(), ComponentError> {
+        let mut number = 2;
+        loop {
+            let client_id = ClientId::parse(&format!("{}{ADDED_INFIX}{number}", self.base_id))?;
+            if !self.client_ids.contains(&client_id) {
+                self.client_ids.push(client_id);
+                return Ok(());
+            }
+            number += 1;
+        }
+    }
+}
+
+/// Returns the client ID from which that of an added session was derived.
+fn base_of_added(client_id: &str) -> Option<&str> {
+    let (base, number) = client_id.rsplit_once(ADDED_INFIX)?;
+    number.parse::<u8>().is_ok().then_some(base)
+}

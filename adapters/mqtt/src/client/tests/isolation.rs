@@ -1,0 +1,307 @@
+//! Tests of the sessions that separate a route that spills from the other routes.
+
+use std::collections::BTreeMap;
+
+use weida_bridge::DropCause;
+
+use super::super::assignment::SessionAssignment;
+use super::peer::id;
+use super::*;
+use crate::codec::{Ack, Packet, QoS, ReasonCode, SubscribeOptions};
+use crate::store::rows::FilterRow;
+
+const FIRST: &str = "weida-0909090909090909";
+const SECOND: &str = "weida-0909090909090909-session-2";
+
+/// Returns a broker with the default client ID.
+fn default_broker() -> Broker {
+    let mut broker = broker();
+    broker.options.mqtt.client_id = None;
+    broker
+}
+
+/// Parses routes such as `"up:a/#,b/#>1! alarms:c/#>2"`: name, filters and destination. `!` marks
+/// a route that spills, and `=` one that reads what a sink writes.
+fn sources(text: &str) -> Vec<BrokerSource> {
+    let parse = |text: &str| {
+        let (name, rest) = text.split_once(':').unwrap();
+        let (filters, rest) = rest.split_once('>').unwrap();
+        let filters = filters.split(',');
+        BrokerSource {
+            filters: filters
+                .map(|filter| TopicFilter::parse(filter).unwrap())
+                .collect(),
+            destination: rest[..1].parse().unwrap(),
+            spills: rest.contains('!'),
+            needs_sink_session: rest.contains('='),
+            ..source(name, "#", 1)
+        }
+    };
+    text.split_whitespace().map(parse).collect()
+}
+
+/// Applies each configuration in turn. Returns the routes of each session after the last one.
+fn assign(broker: &Broker, steps: &[&str]) -> String {
+    let mut assignment = SessionAssignment::restore(broker, GatewayId([9; 8]), &[]).unwrap();
+    let mut sessions = Vec::new();
+    for step in steps {
+        let config = config(broker.clone(), sources(step), Vec::new());
+        sessions = assignment.assign(&config).unwrap();
+    }
+    let names = sessions.iter().map(|routes| {
+        let names = routes.sources.iter().map(|source| source.route.id.as_str());
+        names.collect::<Vec<_>>().join(" ")
+    });
+    names.collect::<Vec<_>>().join("|")
+}
+
+#[test]
+fn new_route_shares_no_session_with_a_route_that_spills() {
+    let rows: [(&[&str], _); 7] = [
+        (&["s:a>1!"], "s"),
+        (&["p:a>1 q:b>2"], "p q"),
+        (&["s:a>1! p:b>2 t:c>3! q:d>4"], "p q|s|t"),
+        (&["s:a>1!", "s:a>1! p:b>2 q:c>3"], "s|p q"),
+        (&["p:#>1", "s:#>2! p:#>1"], "p|s"),
+        (&["p:a>1 s:b>2!", "p:a>1", "p:a>1 t:c>3!"], "p|t"),
+        (&["s:a>1!= p:b>2"], "s|p"),
+    ];
+    for (steps, expected) in rows {
+        assert_eq!(assign(&default_broker(), steps), expected, "{steps:?}");
+    }
+    assert_eq!(
+        assign(&broker(), &["s:a>1! p:b>2"]),
+        "s p",
+        "client_id is set"
+    );
+    assert_eq!(assign(&default_broker(), &["s:a>1!= p:b>2="]), "s p");
+}
+
+#[test]
+fn edited_route_stays_in_its_session() {
+    let rows = [
+        // Renamed, with another filter, with both, and with or without `spill`.
+        ("p:a/#>1 s:b/#>2!", "t:b/#>2! q:a/#>1", "q|t"),
+        ("p:a/#>1 s:b/#>2!", "p:a/#>1 s:c/#>2!", "p|s"),
+        ("p:a/#>1 s:b/#>2!", "p:a/#>1 t:#>3!", "p|t"),
+        ("p:a/#>1 s:b/#>2!", "p:a/#>1 s:b/#>2", "p|s"),
+        ("p:a/#>1 s:b/#>2", "p:a/#>1 s:b/#>2!", "p s"),
+        ("p:a/#>1 s:b/#>2!", "s:b/#>2!", "|s"),
+        // Equal filters.
+        ("p:#>1 s:#>2!", "t:#>2! q:#>1", "q|t"),
+        ("p:#>1 s:#>2!", "s:#>3! p:#>4", "p|s"),
+        ("p:#>1 s:#>2!", "p:#>2! s:#>1", "s|p"),
+        // Split in two.
+        ("p:a>1 s:b,c>2!", "p:a>1 s:b>2! t:c>2", "p|s t"),
+        // Only the need to recognize echoes moves a route.
+        ("p:a>1 s:b>2!", "p:a>1 s:b>2!=", "p s|"),
+    ];
+    for (before, after, expected) in rows {
+        assert_eq!(
+            assign(&default_broker(), &[before, after]),
+            expected,
+            "{after}"
+        );
+    }
+}
+
+/// Starts a process with these routes. Returns their probes too.
+async fn start(store: &Arc<MemoryStore>, routes: &str) -> (Fixture, Vec<IngressProbe>) {
+    let (route_table, sources) = (MemoryRouteTable::new(), sources(routes));
+    route_table.store_dead_letters();
+    let add =
+        |source: &BrokerSource| route_table.add_ingress(source.route.id.as_str(), Outcome::Receipt);
+    let probes = sources.iter().map(add).collect();
+    let fixture =
+        Fixture::start_with_store(store, default_broker(), route_table, sources, Vec::new());
+    (fixture.await, probes)
+}
+
+fn reload(fixture: &Fixture, routes: &str, unchanged: &[&str]) {
+    let next = config(default_broker(), sources(routes), Vec::new());
+    let unchanged: Vec<_> = unchanged.iter().map(|&route| route.into()).collect();
+    let cx = context(&fixture.route_table, None);
+    fixture.client.prepare(&next, &cx, &unchanged).unwrap()();
+}
+
+/// Accepts the connections of both sessions.
+async fn accept_both(fixture: &mut Fixture, session_present: bool) -> [ScriptedBroker; 2] {
+    let mut peers = BTreeMap::new();
+    for _ in 0..2 {
+        let peer = fixture.accept_connection(session_present).await;
+        let connect = peer.connect.as_ref().unwrap();
+        assert!(!connect.clean_start);
+        peers.insert(connect.client_id.as_str().to_owned(), peer);
+    }
+    [FIRST, SECOND].map(|client_id| peers.remove(client_id).unwrap())
+}
+
+async fn subscribed(peer: &mut ScriptedBroker) -> Vec<String> {
+    peer.expect_idle().await;
+    let filters = peer
+        .subscribes
+        .iter()
+        .flat_map(|subscribe| subscribe.filters.iter());
+    filters
+        .map(|entry| entry.filter.unwrap().as_str().to_owned())
+        .collect()
+}
+
+/// Sends a message that the broker queued for `filter`, and expects its acknowledgement.
+async fn deliver(peer: &mut ScriptedBroker, filter: &str, topic: &str) {
+    let mut publish = peer::publish(topic, "queued", QoS::AtLeastOnce, 1);
+    let subscription = crate::client::subscription_id(&TopicFilter::parse(filter).unwrap());
+    publish.properties.subscription_ids.push(subscription);
+    peer.write(&Packet::Publish(publish)).await;
+    let puback = Packet::PubAck(Ack::new(id(1), ReasonCode::Success));
+    assert_eq!(peer.next().await, Some(puback));
+}
+
+async fn confirm_unsubscribe(peer: &mut ScriptedBroker) {
+    let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
+        panic!("expected UNSUBSCRIBE");
+    };
+    peer.unsuback(&unsubscribe).await;
+}
+
+/// Runs a process until both of its sessions are in the store.
+async fn store_with_sessions(routes: &str) -> Arc<MemoryStore> {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let (mut fixture, _probes) = start(&store, routes).await;
+    for peer in &mut accept_both(&mut fixture, false).await {
+        peer.expect_idle().await;
+    }
+    fixture.kill().await;
+    store
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_that_a_reload_adds_is_not_stopped_by_a_full_spool() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let (mut fixture, probes) = start(&store, "s:a/#>1!").await;
+    probes[0].stall();
+    fixture.accept_connection(false).await.expect_idle().await;
+    let alarms = fixture.route_table.add_ingress("p", Outcome::Receipt);
+    reload(&fixture, "s:a/#>1! p:b/#>2", &["s"]);
+    let [mut first, mut second] = accept_both(&mut fixture, false).await;
+    assert_eq!(subscribed(&mut first).await, ["a/#"]);
+    assert_eq!(subscribed(&mut second).await, ["b/#"]);
+    for packet_id in 1..=20 {
+        first.publish("a/1", "", QoS::AtLeastOnce, packet_id).await;
+    }
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    deliver(&mut second, "b/#", "b/1").await;
+    assert_eq!((alarms.seen(), fixture.metrics.shared_stall()), (1, None));
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn renamed_routes_with_equal_filters_find_their_backlogs_after_a_restart() {
+    let store = store_with_sessions("p:a/#>1 s:a/#>2!").await;
+    let (mut fixture, probes) = start(&store, "t:a/#>2 q:a/#>1!").await;
+    let [_first, mut second] = accept_both(&mut fixture, true).await;
+    deliver(&mut second, "a/#", "a/1").await;
+    assert_eq!((probes[0].seen(), probes[1].seen()), (1, 0));
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let mut stored = load_stored_broker(&store).await;
+    let rows = stored.session("b", FIRST).0;
+    rows.save_session("b", FIRST);
+    for filter in ["a/#", "b/#"] {
+        let id = crate::client::subscription_id(&TopicFilter::parse(filter).unwrap());
+        rows.put_filter(&FilterRow::new(
+            filter,
+            SubscribeOptions::default(),
+            Some(id),
+        ));
+    }
+    let stop = CancellationToken::new();
+    stop.cancel();
+    stored
+        .writer
+        .run(BodyRefCounts::default(), stop)
+        .await
+        .unwrap();
+
+    let (mut fixture, probes) = start(&store, "s:a/#>1! p:b/#>2").await;
+    let mut peer = fixture.accept_connection(true).await;
+    assert_eq!(subscribed(&mut peer).await, ["a/#", "b/#"]);
+    probes[0].stall();
+    for packet_id in 1..=20 {
+        peer.publish("a/1", "", QoS::AtLeastOnce, packet_id).await;
+    }
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert!(fixture.metrics.shared_stall().is_some());
+    probes[0].resume();
+    for _ in 1..=20 {
+        assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
+    }
+    assert_eq!(fixture.metrics.shared_stall(), None);
+    assert_eq!(fixture.dials.load(Ordering::Relaxed), 1);
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
+    let store = store_with_sessions("p:a/+>1 s:a/#>2!").await;
+    let (mut fixture, probes) = start(&store, "p:a/+>1").await;
+    let [mut first, mut second] = accept_both(&mut fixture, true).await;
+    confirm_unsubscribe(&mut second).await;
+    // The remaining route has its own copy of this message.
+    deliver(&mut second, "a/#", "a/1").await;
+    assert_eq!(probes[0].seen(), 0);
+    assert_eq!(fixture.route_table.dead_letters()[0].1, DropCause::BadName);
+    tokio::select! {
+        packet = first.next() => panic!("unexpected {packet:?}"),
+        packet = second.next() => assert!(matches!(packet, Some(Packet::Disconnect(_)))),
+    }
+    drop(second);
+    first.expect_idle().await;
+    assert_eq!(
+        fixture.metrics.status.snapshot().state,
+        BrokerState::Running
+    );
+    assert_eq!(load_stored_broker(&store).await.sessions.len(), 1);
+
+    let added = fixture.route_table.add_ingress("t", Outcome::Receipt);
+    reload(&fixture, "p:a/+>1 t:c>3!", &["p"]);
+    assert!(matches!(first.next().await, Some(Packet::Disconnect(_))));
+    drop(first);
+    let [_first, mut second] = accept_both(&mut fixture, true).await;
+    deliver(&mut second, "c", "c").await;
+    assert_eq!(added.seen(), 1);
+    assert_eq!(load_stored_broker(&store).await.sessions.len(), 2);
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn filter_that_changes_sessions_keeps_its_backlog_and_is_never_unsubscribed_in_both() {
+    for routes in ["p:a,b>1", "s:b>2!= p:a>1"] {
+        let store = store_with_sessions("p:a>1 s:b>2!").await;
+        let (mut fixture, probes) = start(&store, routes).await;
+        let [mut first, mut second] = accept_both(&mut fixture, true).await;
+        deliver(&mut second, "b", "b").await;
+        assert_eq!(probes[0].seen(), 1);
+        second.expect_idle().await;
+        assert!(subscribed(&mut first).await.contains(&"b".to_owned()));
+        confirm_unsubscribe(&mut second).await;
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_store_leaves_no_subscription_in_two_sessions() {
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let (mut fixture, probes) = start(&store, "s:b>2! p:a>1").await;
+    let [mut first, mut second] = accept_both(&mut fixture, true).await;
+    assert_eq!(subscribed(&mut first).await, ["a"]);
+    deliver(&mut first, "b", "b").await;
+    assert_eq!(probes[0].seen(), 1);
+    confirm_unsubscribe(&mut second).await;
+    confirm_unsubscribe(&mut first).await;
+    fixture.stop().await;
+}
