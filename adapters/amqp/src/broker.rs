@@ -1,8 +1,6 @@
 //! Code shared by the 0-9-1 and the 1.0 client: addresses, the login and route capabilities.
 
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,8 +48,6 @@ pub struct Broker<O> {
     pub urls: Vec<BrokerUrl>,
     /// The keys that all brokers have.
     pub common: BrokerConfig,
-    /// The file that the password is read from for each connection, so that it can be rotated.
-    pub password_file: Option<PathBuf>,
     /// The `amqp` table.
     pub amqp: O,
 }
@@ -64,7 +60,6 @@ impl<O: Default> Broker<O> {
             name: name.into(),
             urls: vec![url],
             common: BrokerConfig::default(),
-            password_file: None,
             amqp: O::default(),
         }
     }
@@ -73,13 +68,11 @@ impl<O: Default> Broker<O> {
         instance: &Instance<A>,
         amqp: O,
     ) -> Self {
-        let (section, urls) = (&instance.section, instance.common.url.iter());
-        let password_file = section.text("password_file");
+        let urls = instance.common.url.iter();
         Self {
             name: Arc::clone(&instance.name),
             urls: urls.filter_map(|url| URLS.parse(url).ok()).collect(),
             common: instance.common.clone(),
-            password_file: password_file.map(|path| section.resolve_path(path)),
             amqp,
         }
     }
@@ -94,13 +87,8 @@ impl<O: Default> Broker<O> {
     }
 
     /// Returns the current password.
-    pub(crate) fn password(&self) -> Result<Option<Secret>, Disconnect> {
-        let Some(path) = &self.password_file else {
-            return Ok(self.common.password.clone());
-        };
-        let reason = "cannot read the password for the broker";
-        let password = read_password(path).map(Some);
-        password.map_err(|error| self.rejected(reason).with_detail(error))
+    pub(crate) fn password(&self) -> Option<Secret> {
+        self.common.password.as_ref().map(Secret::current)
     }
 
     pub(crate) fn bad_login(&self) -> Disconnect {
@@ -185,22 +173,6 @@ pub(crate) fn vhost(url: &BrokerUrl) -> &str {
 pub(crate) fn tls_failure(error: &io::Error) -> Option<Disconnect> {
     let is_tls = error.get_ref()?.is::<rustls::Error>();
     is_tls.then(|| Disconnect::from_tls_error(error))
-}
-
-fn read_password(path: &Path) -> io::Result<Secret> {
-    // Container engines mount secrets as readable for everyone inside the container.
-    let forbidden = match path.starts_with("/run/secrets") {
-        true => 0o002,
-        false => 0o007,
-    };
-    if std::fs::metadata(path)?.permissions().mode() & forbidden != 0 {
-        let reason = "the password file is accessible to all users; restrict it with chmod o-rwx";
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
-    }
-    let content = Secret::new(std::fs::read_to_string(path)?);
-    let text = content.expose();
-    let line = text.strip_suffix('\n').unwrap_or(text);
-    Ok(Secret::new(line.strip_suffix('\r').unwrap_or(line)))
 }
 
 /// A SASL mechanism of AMQP 1.0.
@@ -306,26 +278,7 @@ impl<A: Adapter> Component<A> for BrokerHandle {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{Permissions, set_permissions};
-
     use super::*;
-
-    #[test]
-    fn password_file_is_read_for_each_connection() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("secret");
-        let broker = Broker::<()> {
-            password_file: Some(path.clone()),
-            ..Broker::new("rabbit", URLS.parse("amqp://localhost").unwrap())
-        };
-        for (text, expected) in [("one\n", "one"), ("two\r\n", "two"), (" three", " three")] {
-            std::fs::write(&path, text).unwrap();
-            set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-            assert!(broker.password().unwrap_err().needs_operator);
-            set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
-            assert_eq!(broker.password().unwrap().unwrap().expose(), expected);
-        }
-    }
 
     #[test]
     fn url_without_a_path_names_the_default_virtual_host() {

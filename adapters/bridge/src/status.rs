@@ -177,6 +177,15 @@ impl BrokerStatus {
         }
     }
 
+    /// Ends the delay of every connection that is not open, because its next attempt may succeed.
+    pub fn retry_now(&self) {
+        for (_, entry) in &self.shared.connections.lock().entries {
+            if !entry.state.is_connected() {
+                entry.reconnect.send_replace(true);
+            }
+        }
+    }
+
     /// Returns the gauge of unacknowledged messages. The gauge outlives the component, so a
     /// component must subtract its share when it stops.
     #[must_use]

@@ -170,11 +170,8 @@ async fn probe(broker: &Instance<HttpBroker>) -> Result<String, ComponentError> 
     let server = Arc::new(Server::new(&broker.common, &broker.options)?);
     let mut failure = ComponentError::new(NOT_CONNECTED);
     for url in &server.urls {
-        let status = match Client::new(Arc::clone(&server), url, Arc::default()) {
-            Ok(client) => client.probe().await,
-            Err(error) => Err(error),
-        };
-        match status {
+        let client = Client::new(Arc::clone(&server), url, Arc::default());
+        match client.probe().await {
             Ok(status @ StatusCode::UNAUTHORIZED) => {
                 let help = "check `token`, or `username` and `password`";
                 return Err(ComponentError::new(format!("{url} answered {status}")).with_help(help));

@@ -122,7 +122,7 @@ pub use message::{IntoFrame, Message, PeerInfo};
 pub use monitor::{EventKind, MONITOR_QUEUE_CAPACITY, MonitorEvent, MonitorStream};
 pub use options::{
     CurveAuth, DuplicatePolicy, Keepalive, LiveOption, OPTIONS, OptionInfo, OptionSupport,
-    OptionValue, PlainAuth, Security, SocketOptions, SubOverflow, SubscriptionModel,
+    OptionValue, PlainAuth, RenewSecurity, Security, SocketOptions, SubOverflow, SubscriptionModel,
 };
 pub use proxy::{
     ControlSocket, ProxyCommand, ProxyControl, ProxyFuture, ProxySocket, ProxyStatistics, proxy,

@@ -110,7 +110,8 @@ impl Callout {
     async fn ask(&self, login: &Login<'_>, body: String) -> Result<Option<Identity>, CalloutError> {
         let permit = self.permits.acquire(address_group(login.client.address));
         let permit = permit.await.ok_or(CalloutError::Busy)?;
-        let token = self.config.token.as_ref().map(Secret::expose);
+        let token = self.config.token.as_ref().map(Secret::current);
+        let token = token.as_ref().map(Secret::expose);
         let mut request = Box::pin(self.client.request(Some(body.into()), token));
         let response = timeout(SLOW_REQUEST, &mut request).await;
         drop(permit);

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use serde::de::value::{SeqAccessDeserializer, StrDeserializer};
+use serde::de::value::{SeqAccessDeserializer, SeqDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, IntoDeserializer as _, Visitor};
 
 use super::tree::{Entry, Node, Table, Value, join};
@@ -282,7 +282,9 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
                 let out = &mut progress.diagnostics;
                 let secret = secret::resolve(field, &forms, path, self.context, out);
                 let secret = secret.ok_or(Problem::Reported)?;
-                visitor.visit_newtype_struct(StrDeserializer::new(secret.expose()))
+                let file = secret.path().map(std::path::Path::to_string_lossy);
+                let parts = std::iter::once(secret.expose()).chain(file.as_deref());
+                visitor.visit_newtype_struct(SeqDeserializer::new(parts))
             }
             ("$FilePath", _) => {
                 let path = self.context.resolve(self.text()?.as_ref());

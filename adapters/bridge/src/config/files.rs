@@ -2,8 +2,9 @@
 
 use std::borrow::Borrow;
 use std::fs::{self, OpenOptions};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, Read as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use rustix::fs::OFlags;
@@ -67,14 +68,31 @@ pub fn read(
     None
 }
 
-/// Reports error E012 if every user of the machine has access to the file.
-pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Diagnostics) {
+/// Returns whether every user of the machine has access to the file.
+pub(super) fn is_public(path: &Path) -> bool {
     // Container engines mount secrets world-readable, but only inside the container.
     let is_mounted = path.starts_with("/run/secrets");
     let forbidden = if is_mounted { 0o002 } else { 0o007 };
-    if fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0) {
+    fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0)
+}
+
+/// Reports error E012 if every user of the machine has access to the file.
+pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Diagnostics) {
+    if is_public(path) {
         let path = path.display();
         report!(out, error "E012" at location, "every user of this machine can access {path}";
             help: "run `chmod o-rwx {path}`");
     }
+}
+
+/// Returns a number that changes when one of the files is written, replaced, removed or gets other
+/// permissions. It follows symbolic links, and does not read the files.
+pub fn revision(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for path in paths {
+        let file = fs::metadata(path).ok();
+        let stamp = file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
+        stamp.hash(&mut hasher);
+    }
+    hasher.finish()
 }

@@ -58,14 +58,13 @@ pub use diagnostics::{Diagnostic, Diagnostics, Location, Severity, nearest};
 pub use document::Document;
 pub use mask::{is_secret, mask_urls};
 pub use reader::Reader;
+pub use secret::Secret;
 pub use section::{Context, Section};
 pub use tables::*;
 pub use units::{
     DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_size,
 };
-pub use values::{
-    Alpn, Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Secret, Size, Time, list_help,
-};
+pub use values::{Alpn, Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Size, Time, list_help};
 
 /// A configuration table. A reload compares the old and the new value to find what changed.
 pub trait Config:

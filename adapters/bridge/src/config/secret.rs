@@ -1,9 +1,162 @@
-//! Resolves a secret that is given inline, in an environment variable or in a file.
+//! A secret that is given inline, in an environment variable or in a file.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use parking_lot::Mutex;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Deserializer};
+use tracing::warn;
+use zeroize::Zeroizing;
 
 use super::mask::is_variable_name;
 use super::tree::{Entry, join};
-use super::{Context, Diagnostics, Location, Secret, files};
+use super::{Context, Diagnostics, Location, MIB, files};
 use crate::report;
+
+/// A password, token or key. It is never printed, and is wiped when dropped.
+///
+/// A field `password` of this type accepts the keys `password_env`, `password_file` and, if
+/// inline secrets are allowed, `password`. Log in with [`current`](Self::current), so that another
+/// program can renew the file while the gateway runs.
+#[derive(Clone)]
+pub struct Secret {
+    text: Zeroizing<String>,
+    file: Option<Arc<SecretFile>>,
+}
+
+struct SecretFile {
+    path: PathBuf,
+    last_read: Mutex<LastRead>,
+}
+
+struct LastRead {
+    /// The last usable content.
+    text: Zeroizing<String>,
+    has_failed: bool,
+}
+
+impl Secret {
+    /// Wraps a secret that never changes.
+    #[must_use]
+    pub fn new(text: impl Into<String>) -> Self {
+        let text = Zeroizing::new(text.into());
+        Self { text, file: None }
+    }
+
+    /// Reads a secret from a file. The secret is empty until the file is usable.
+    #[must_use]
+    pub fn from_file(path: &Path) -> Self {
+        Self::new(&**read(path).unwrap_or_default()).with_file(path)
+    }
+
+    fn with_file(mut self, path: &Path) -> Self {
+        let last_read = Mutex::new(LastRead {
+            text: self.text.clone(),
+            has_failed: false,
+        });
+        let path = path.to_owned();
+        self.file = Some(Arc::new(SecretFile { path, last_read }));
+        self
+    }
+
+    /// Returns the secret as it was when this value was created. Do not log it.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the secret as it is now, which reads its file if it has one.
+    ///
+    /// While the file is missing, empty or accessible to all users, returns its last usable
+    /// content, and logs that once.
+    #[must_use]
+    pub fn current(&self) -> Self {
+        let Some(file) = &self.file else {
+            return self.clone();
+        };
+        let (result, mut last_read) = (read(&file.path), file.last_read.lock());
+        let had_failed = std::mem::replace(&mut last_read.has_failed, result.is_err());
+        match result {
+            Ok(text) => last_read.text = text,
+            Err(_) if had_failed => {}
+            Err(error) => warn!(
+                code = "SEC005", file = %file.path.display(), %error,
+                "cannot use the secret file, keeping its last value"
+            ),
+        }
+        Self::new(last_read.text.as_str())
+    }
+
+    /// Returns the file that the secret comes from.
+    pub(super) fn path(&self) -> Option<&Path> {
+        self.file.as_ref().map(|file| &*file.path)
+    }
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text && self.path() == other.path()
+    }
+}
+
+impl Eq for Secret {}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+impl<'de> Deserialize<'de> for Secret {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        /// The secret, followed by its file if it has one.
+        #[derive(Deserialize)]
+        #[serde(rename = "$Secret")]
+        struct Resolved(Vec<String>);
+
+        let mut parts = Resolved::deserialize(deserializer)?.0.into_iter();
+        let secret = Self::new(parts.next().unwrap_or_default());
+        Ok(match parts.next() {
+            Some(path) => secret.with_file(path.as_ref()),
+            None => secret,
+        })
+    }
+}
+
+impl JsonSchema for Secret {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Secret".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "string", "x-type": "secret" })
+    }
+}
+
+fn read(path: &Path) -> io::Result<Zeroizing<String>> {
+    if files::is_public(path) {
+        return Err(io::Error::other("every user of this machine can access it"));
+    }
+    let bytes = Zeroizing::new(files::read_small(path, MIB)?);
+    let text = parse(&bytes).map_err(|problem| io::Error::other(format!("it {problem}")))?;
+    Ok(Zeroizing::new(text.to_owned()))
+}
+
+/// Returns the content of a secret file without its final line break, or what is wrong with it.
+fn parse(bytes: &[u8]) -> Result<&str, &'static str> {
+    let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
+    match str::from_utf8(line.strip_suffix(b"\r").unwrap_or(line)) {
+        Ok("") => Err("is empty"),
+        Ok(text) => Ok(text),
+        Err(_) => Err("is not UTF-8"),
+    }
+}
 
 /// Returns the secret `name` of the table at `path`, given the forms of it that are set.
 pub(super) fn resolve(
@@ -70,12 +223,11 @@ fn from_file(
     out: &mut Diagnostics,
 ) -> Option<Secret> {
     let path = context.resolve(path.as_ref());
-    let bytes = zeroize::Zeroizing::new(files::read(&path, value, out)?);
+    let bytes = Zeroizing::new(files::read(&path, value, out)?);
     files::check_private(&path, value, out);
-    let problem = match str::from_utf8(bytes.strip_suffix(b"\n").unwrap_or(&bytes)) {
-        Ok("") => "is empty",
-        Ok(text) => return Some(Secret::new(text)),
-        Err(_) => "is not UTF-8",
+    let problem = match parse(&bytes) {
+        Ok(text) => return Some(Secret::new(text).with_file(&path)),
+        Err(problem) => problem,
     };
     report!(out, error "E013" at value, "{} {problem}", path.display();
         help: "write the secret into the file as one line of text");

@@ -128,6 +128,20 @@ impl Section {
         self.table.entries.iter().map(|entry| entry.key.as_str())
     }
 
+    /// Returns the files that the `*_file` keys of this table and its nested tables name.
+    #[must_use]
+    pub fn files(&self) -> Vec<PathBuf> {
+        let (mut tables, mut files) = (vec![&*self.table], Vec::new());
+        while let Some(table) = tables.pop() {
+            for entry in &table.entries {
+                tables.extend(entry.node.table().map(|table| &**table));
+                let path = entry.node.text().filter(|_| entry.key.ends_with("_file"));
+                files.extend(path.map(|path| self.context.resolve(path.as_ref())));
+            }
+        }
+        files
+    }
+
     /// Returns the location of the table.
     #[must_use]
     pub fn location(&self) -> Location {

@@ -93,6 +93,33 @@ fn only_secrets_have_env_and_file_forms() {
 }
 
 #[test]
+fn secret_follows_its_file_and_keeps_the_last_usable_value() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("secret");
+    let write = |text: &str, mode| {
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+    };
+    write("one\n", 0o600);
+    let (table, _) = parse::<Optional>(&format!("password_file = {path:?}"));
+    let secret = table.unwrap().password.unwrap();
+    for (text, mode, expected) in [
+        ("two\r\n", 0o600, "two"),
+        ("", 0o600, "two"),
+        ("public", 0o644, "two"),
+        (" three", 0o640, " three"),
+    ] {
+        write(text, mode);
+        assert_eq!(secret.current().expose(), expected);
+    }
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(secret.current().expose(), " three");
+    assert_eq!(secret.expose(), "one");
+}
+
+#[test]
 fn secret_in_place_of_a_variable_name_is_not_shown() {
     let report = |toml: &str| {
         let mut out = Diagnostics::default();

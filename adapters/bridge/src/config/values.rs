@@ -12,7 +12,6 @@ use std::time::Duration;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use zeroize::Zeroizing;
 
 use super::invalid;
 use super::units::{
@@ -281,45 +280,6 @@ impl<'de> Deserialize<'de> for Ratio {
 }
 
 schema!([] Ratio, |_| { "type": "number", "minimum": 0, "maximum": 1 });
-
-/// A password, token or key. It is never printed, and is wiped when dropped.
-///
-/// A field `password` of this type accepts the keys `password_env`, `password_file` and, if
-/// inline secrets are allowed, `password`.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Zeroizing<String>);
-
-impl Secret {
-    /// Wraps a secret.
-    #[must_use]
-    pub fn new(text: impl Into<String>) -> Self {
-        Self(Zeroizing::new(text.into()))
-    }
-
-    /// Returns the secret. Do not log it.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
-
-impl<'de> Deserialize<'de> for Secret {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(rename = "$Secret")]
-        struct Resolved(String);
-
-        Resolved::deserialize(deserializer).map(|text| Self::new(text.0))
-    }
-}
-
-schema!([] Secret, |_| { "type": "string", "x-type": "secret" });
 
 /// A path. A relative one is resolved against the folder of the configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

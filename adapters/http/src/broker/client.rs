@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{Service, ServiceBuilder};
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::config::files;
 use weida_bridge::metrics::{Counter, MetricsScope};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream};
 
@@ -137,58 +138,62 @@ pub(super) struct Client {
     pub(super) server: Arc<Server>,
     pub(super) url: BrokerUrl,
     host: HeaderValue,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
+    /// The TLS settings, and the revision of their files. All connections share them, and can
+    /// resume each other's TLS sessions.
+    tls: Mutex<Option<(TlsConnector, u64)>>,
     /// The most recently used connection is last.
     idle: Mutex<Vec<Connection>>,
     metrics: Arc<ClientMetrics>,
 }
 
 impl Client {
-    /// Reads the TLS files. All connections share them, and can resume each other's TLS sessions.
-    pub(super) fn new(
-        server: Arc<Server>,
-        url: &BrokerUrl,
-        metrics: Arc<ClientMetrics>,
-    ) -> Result<Self, Disconnect> {
-        let load_tls = || {
-            let config = weida_net::tls::broker_config(server.tls.as_ref(), &[b"http/1.1"])?;
-            let name = server
-                .tls
-                .as_ref()
-                .and_then(|tls| tls.server_name.as_deref());
-            let name = ServerName::try_from(name.unwrap_or(&url.host).to_owned())?;
-            Ok((TlsConnector::from(Arc::new(config)), name))
-        };
-        let tls = url.tls.then(load_tls).transpose();
-        let tls = tls.map_err(|error: ComponentError| {
-            let reason = "failed to load the TLS files for this broker";
-            Disconnect::new(DisconnectKind::Tls, reason)
-                .with_detail(error)
-                .broken()
-        })?;
+    pub(super) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
         let text = url.to_string();
         let host = text.split_once("://").unwrap_or_default().1;
         let host = host
             .strip_suffix(if url.tls { ":443" } else { ":80" })
             .unwrap_or(host);
-        Ok(Self {
+        Self {
             host: crate::headers::value(host),
             url: url.clone(),
             idle: Mutex::default(),
             server,
-            tls,
+            tls: Mutex::default(),
             metrics,
-        })
+        }
+    }
+
+    /// Returns the TLS settings. Reads their files if they have changed.
+    fn tls(&self) -> Result<(TlsConnector, ServerName<'static>), ComponentError> {
+        let config = self.server.tls.as_ref();
+        let name = config.and_then(|tls| tls.server_name.as_deref());
+        let name = ServerName::try_from(name.unwrap_or(&self.url.host).to_owned())?;
+        let paths = config.map(|tls| [&tls.ca_file, &tls.cert_file, &tls.key_file]);
+        let revision = files::revision(paths.into_iter().flatten().filter_map(Option::as_deref));
+        let mut cached = self.tls.lock();
+        let current = cached.take().filter(|(_, loaded)| *loaded == revision);
+        let connector = match current {
+            Some((connector, _)) => connector,
+            None => Arc::new(weida_net::tls::broker_config(config, &[b"http/1.1"])?).into(),
+        };
+        Ok((cached.insert((connector, revision)).0.clone(), name))
     }
 
     /// Opens a TCP connection, and performs the TLS handshake if the URL requires one.
     pub(super) async fn dial(&self) -> Result<Stream, Disconnect> {
+        let tls = self.url.tls.then(|| self.tls()).transpose();
+        let tls = tls.map_err(|error| {
+            let reason = "failed to load the TLS files for this broker";
+            Disconnect::new(DisconnectKind::Tls, reason)
+                .with_detail(error)
+                .broken()
+        })?;
         let dial = async {
             let socket = weida_net::connect_tcp(&self.url.host, self.url.port).await?;
-            let Some((connector, name)) = &self.tls else {
+            let Some((connector, name)) = tls else {
                 return Ok(Stream::Tcp(socket));
             };
-            match connector.connect(name.clone(), socket).await {
+            match connector.connect(name, socket).await {
                 Ok(stream) => Ok(Stream::Tls(Box::new(stream))),
                 Err(error) => Err(Disconnect::from_tls_error(&error)),
             }
@@ -300,7 +305,7 @@ impl Client {
         let mut request = Request::new(Full::default());
         *request.method_mut() = Method::OPTIONS;
         *request.uri_mut() = target.try_into().unwrap_or_default();
-        request.headers_mut().clone_from(&self.server.fields);
+        request.headers_mut().clone_from(&self.server.fields());
         let send = Box::pin(self.send(request, BodyLimit::IGNORED));
         match timeout(self.server.connect_timeout, send).await {
             Ok(Ok(response)) => Ok(response.head.status),

@@ -1,15 +1,19 @@
 //! The HTTP keys of a `[[broker]]` table and of `route.to`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use http::header::{AUTHORIZATION, USER_AGENT};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
+use tokio::time::Instant;
+use tracing::warn;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::config::{
     BrokerConfig, ClientTlsConfig, Count, Diagnostics, HOUR, KIB, MIB, MINUTE, SECOND, Secret,
@@ -19,6 +23,9 @@ use weida_bridge::report;
 use weida_net::{BrokerUrl, UrlSyntax, check};
 
 use crate::headers::is_framing;
+
+/// How long requests use a secret before its file is read again.
+const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
 
 pub(crate) const URLS: UrlSyntax = UrlSyntax {
     plain_scheme: "http",
@@ -186,7 +193,8 @@ impl BrokerOptions {
     /// Returns the fields that every request has.
     fn header_fields(&self, common: &BrokerConfig) -> Result<HeaderMap, InvalidHeader> {
         let basic = common.username.as_ref().map(|user| {
-            let password = common.password.as_ref().map_or("", Secret::expose);
+            let password = common.password.as_ref().map(Secret::current);
+            let password = password.as_ref().map_or("", Secret::expose);
             format!(
                 "Basic {}",
                 BASE64.encode(format!("{user}:{password}").as_bytes())
@@ -195,7 +203,7 @@ impl BrokerOptions {
         let bearer = self
             .token
             .as_ref()
-            .map(|token| format!("Bearer {}", token.expose()));
+            .map(|token| format!("Bearer {}", token.current().expose()));
         let login = basic.or(bearer);
         let agent = concat!("weida-gateway/", env!("CARGO_PKG_VERSION"));
         let mut fields = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
@@ -217,7 +225,7 @@ impl BrokerOptions {
             insert(name, value, false)?;
         }
         for (name, value) in &self.http.secret_headers {
-            insert(name, value.secret.expose(), true)?;
+            insert(name, value.secret.current().expose(), true)?;
         }
         Ok(fields)
     }
@@ -271,7 +279,10 @@ pub(super) struct Server {
     pub(super) path: String,
     /// The query of the URLs, without `?`. It may contain a secret too.
     pub(super) query: String,
-    pub(super) fields: HeaderMap,
+    common: BrokerConfig,
+    options: BrokerOptions,
+    /// The fields of every request, and when their secrets were read.
+    fields: Mutex<(Arc<HeaderMap>, Instant)>,
     pub(super) tls: Option<ClientTlsConfig>,
     pub(super) connect_timeout: Duration,
     pub(super) request_timeout: Duration,
@@ -291,11 +302,29 @@ impl Server {
             urls: urls.collect::<Result<_, _>>()?,
             path: if path.is_empty() { "/" } else { path }.to_owned(),
             query: query.to_owned(),
-            fields: options.header_fields(common)?,
+            fields: Mutex::new((Arc::new(options.header_fields(common)?), Instant::now())),
+            common: common.clone(),
+            options: options.clone(),
             tls: common.tls.clone(),
             connect_timeout: connect_timeout.unwrap_or(Duration::from_secs(10)),
             request_timeout: options.http.request_timeout.get(),
             max_connections: options.http.max_connections.get(),
         })
+    }
+
+    /// Returns the fields that every request has, with the current secrets.
+    pub(super) fn fields(&self) -> Arc<HeaderMap> {
+        let (now, (fields, read_at)) = (Instant::now(), &mut *self.fields.lock());
+        if now >= *read_at + SECRET_MAX_AGE {
+            *read_at = now;
+            match self.options.header_fields(&self.common) {
+                Ok(renewed) => *fields = Arc::new(renewed),
+                Err(error) => warn!(
+                    code = "SEC005", %error,
+                    "cannot use the secret file, keeping its last value"
+                ),
+            }
+        }
+        Arc::clone(fields)
     }
 }

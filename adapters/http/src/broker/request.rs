@@ -180,12 +180,13 @@ impl RequestEncoder {
         target: &Uri,
         messages: &[Delivery],
     ) -> Result<Request<Full<Bytes>>, EncodeError> {
-        let mut fields = HeaderMap::with_capacity(self.server.fields.len() + 5);
+        let configured = self.server.fields();
+        let mut fields = HeaderMap::with_capacity(configured.len() + 5);
         let body = match self.format {
             Some(format) => self.encode_batch(format, messages, &mut fields),
             None => self.encode_message(&messages[0].envelope, &mut fields)?,
         };
-        for (name, value) in &self.server.fields {
+        for (name, value) in &*configured {
             fields.insert(name, value.clone());
         }
         let mut request = Request::new(Full::new(body));

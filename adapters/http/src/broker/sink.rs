@@ -49,7 +49,7 @@ impl Connector for RouteConnector {
     type Connection = Client;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
-        let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics))?;
+        let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics));
         // A connection without a request would occupy a worker of a simple server.
         drop(client.dial().await?);
         Ok(client)

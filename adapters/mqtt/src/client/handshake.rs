@@ -59,7 +59,7 @@ pub(super) fn connect_packet(
         keep_alive_secs: u16::try_from(broker.mqtt().keep_alive.get().as_secs())
             .unwrap_or(u16::MAX),
         user_name: user_name.and_then(|name| UserName::parse(name).ok()),
-        password: password.map(|secret| Password::new(secret.expose().to_owned().into())),
+        password: password.map(|secret| Password::new(secret.current().expose().to_owned().into())),
         bridge: dialect.is_bridge,
         legacy: dialect.is_legacy(),
         will: state.map(|state| Will {

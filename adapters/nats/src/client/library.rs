@@ -233,12 +233,12 @@ fn options(
     Ok(match &broker.login {
         Login::None => options,
         Login::Password { user, password } => {
-            options.user_and_password(user.clone(), password.read()?.expose().to_owned())
+            options.user_and_password(user.clone(), password.current().expose().to_owned())
         }
-        Login::Token(token) => options.token(token.read()?.expose().to_owned()),
-        Login::Nkey(seed) => options.nkey(seed.read()?.expose().trim().to_owned()),
+        Login::Token(token) => options.token(token.current().expose().to_owned()),
+        Login::Nkey(seed) => options.nkey(seed.current().expose().trim().to_owned()),
         Login::Credentials(file) => {
-            let text = file.read()?;
+            let text = file.current();
             warn_if_expiring(&broker.name, text.expose());
             let options = options.credentials(text.expose());
             options.map_err(|error| reason::BAD_SEED.with_detail(error))?

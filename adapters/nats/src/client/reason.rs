@@ -19,8 +19,7 @@ pub(crate) const NOT_NATS: Disconnect =
     Disconnect::new(Handshake, "the peer at this address is not a NATS server");
 pub(crate) const BAD_LOGIN: Disconnect = refused("the server rejected the credentials");
 pub(crate) const BAD_SEED: Disconnect = refused("the nkey seed or credentials file is invalid");
-pub(crate) const BAD_FILE: Disconnect =
-    Disconnect::new(Tls, "cannot load the credentials or TLS files").broken();
+pub(crate) const BAD_FILE: Disconnect = Disconnect::new(Tls, "cannot load the TLS files").broken();
 pub(crate) const NO_HEADERS: Disconnect =
     misconfigured("the server does not support message headers").with_retry(Retry::Backoff);
 pub(crate) const NO_INBOX: Disconnect = misconfigured(

@@ -20,7 +20,7 @@ use super::config::{Curve, Options, PrefixMatch, Sink, Source};
 use super::settings::{ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
 use super::topics::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, route_ends, setup};
-use crate::{CurveKey, CurveSecret, Keepalive, Security, SocketOptions};
+use crate::{CurveKey, CurveSecret, Keepalive, RenewSecurity, Security, SocketOptions};
 
 /// The bounds of a listener's default `max_sessions`.
 const MIN_PEERS: usize = 16;
@@ -166,6 +166,11 @@ impl SocketRole for BrokerConfig {
             },
             (None, ..) => Security::Null,
         };
+        let key = options.curve.as_ref().map(|curve| &curve.secret_key);
+        let credential = key.unwrap_or(&common.password).clone();
+        socket.renew_security = credential.map(|credential| {
+            RenewSecurity::new(move |security| renew(security, credential.current().expose()))
+        });
         Ok(Side::Broker)
     }
 }
@@ -393,6 +398,17 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
     SocketRoutes {
         sources: sources.collect(),
         sinks: sinks.collect(),
+    }
+}
+
+/// Replaces a client's password or secret key with `credential`.
+fn renew(security: &mut Security, credential: &str) {
+    if let Security::PlainClient { password, .. } = security {
+        *password = Zeroizing::new(credential.into());
+    } else if let Security::CurveClient { secret, .. } = security
+        && let Some(key) = parse_key(credential)
+    {
+        *secret = CurveSecret::from_bytes(*key);
     }
 }
 

@@ -41,7 +41,12 @@ pub(crate) struct HandshakeFailure {
 
 fn mechanism(shared: &SharedSocket) -> Mechanism {
     let random = || CurveRandom::generate(&mut rand::rng());
-    match &shared.options.security {
+    let renewed = shared.options.renew_security.as_ref().map(|renew| {
+        let mut security = shared.options.security.clone();
+        renew.0(&mut security);
+        security
+    });
+    match renewed.as_ref().unwrap_or(&shared.options.security) {
         Security::Null => Mechanism::Null {
             authenticate: auth::null_requires_auth(shared),
         },

@@ -12,6 +12,7 @@ pub use table::OPTIONS;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -99,6 +100,23 @@ impl Security {
 impl fmt::Debug for Security {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.mechanism())
+    }
+}
+
+/// A function that updates a copy of [`SocketOptions::security`] for one handshake.
+#[derive(Clone)]
+pub struct RenewSecurity(pub(crate) Arc<dyn Fn(&mut Security) + Send + Sync>);
+
+impl RenewSecurity {
+    /// Wraps `renew`, which runs on the connection's task.
+    pub fn new(renew: impl Fn(&mut Security) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(renew))
+    }
+}
+
+impl fmt::Debug for RenewSecurity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RenewSecurity")
     }
 }
 
@@ -288,6 +306,8 @@ pub struct SocketOptions {
     pub metadata: Metadata,
     /// Security mechanism.
     pub security: Security,
+    /// Renews a client's credentials before each handshake.
+    pub renew_security: Option<RenewSecurity>,
     /// The ZAP domain. If it is empty, the NULL mechanism does not call the ZAP handler.
     pub zap_domain: String,
     /// Require a non-empty `zap_domain` when a ZAP handler is used.

@@ -89,6 +89,14 @@ impl GatewayState {
         }));
     }
 
+    /// Returns a number that changes with the secret and certificate files of a broker.
+    pub(super) fn broker_files_revision(&self, name: &str) -> u64 {
+        let active = self.active_config.load();
+        let index = active.position(RoleKind::Broker, name);
+        let paths = index.map(|index| active.instances()[index].section.files());
+        weida_bridge::config::files::revision(paths.unwrap_or_default())
+    }
+
     /// Returns the active configuration, once there is one.
     #[must_use]
     pub fn config(&self) -> Option<Arc<Config>> {

@@ -151,13 +151,15 @@ impl GatewayState {
     /// Makes a broker reconnect. Returns whether the broker exists.
     #[must_use]
     pub fn reconnect(&self, broker: &str) -> bool {
+        let status = self.broker_status(broker);
+        status.inspect(BrokerStatus::request_reconnect).is_some()
+    }
+
+    pub(super) fn broker_status(&self, broker: &str) -> Option<BrokerStatus> {
         let components = self.components();
-        let is_named =
-            |component: &&ComponentEntry| component.is_broker() && *component.name == *broker;
-        let found = components.iter().find(is_named);
-        found
-            .inspect(|broker| broker.status.request_reconnect())
-            .is_some()
+        let mut brokers = components.iter().filter(|component| component.is_broker());
+        let found = brokers.find(|component| *component.name == *broker)?;
+        Some(found.status.clone())
     }
 
     /// Returns false while a component cannot write its sessions to the store.

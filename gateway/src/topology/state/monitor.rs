@@ -58,6 +58,8 @@ impl LastError {
 struct BrokerSample {
     connects: u64,
     was_running: bool,
+    /// The revision of the broker's secret and certificate files.
+    files: Option<u64>,
     last_error: Option<LastError>,
 }
 
@@ -229,6 +231,16 @@ impl Monitor {
         known.retain(|name, _| all.iter().any(|broker| broker.name == *name));
         for broker in all {
             let sample = known.entry(Arc::clone(&broker.name)).or_default();
+            // A rejected login is retried slowly, but renewed credentials need not wait for that.
+            let files = state.broker_files_revision(&broker.name);
+            if sample
+                .files
+                .replace(files)
+                .is_some_and(|last| last != files)
+                && let Some(status) = state.broker_status(&broker.name)
+            {
+                status.retry_now();
+            }
             // The broker reconnected between two samples.
             let has_reconnected = sample.was_running && broker.connects > sample.connects;
             let brief_outage =

@@ -46,7 +46,7 @@ pub(crate) async fn open(
         let login = Login {
             mechanism: broker.amqp.mechanism,
             user_name: broker.user_name().into(),
-            password: broker.password()?.unwrap_or_else(|| Secret::new(GUEST)),
+            password: broker.password().unwrap_or_else(|| Secret::new(GUEST)),
         };
         let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
         handshake(broker, url, purpose, login, stream).await

@@ -137,7 +137,7 @@ impl BrokerConnection {
         reconnect: watch::Receiver<()>,
     ) -> Result<Self, Disconnect> {
         let opened = async {
-            let login = client_login(broker, url)?;
+            let login = client_login(broker, url);
             let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
@@ -379,11 +379,11 @@ fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
 }
 
 /// Returns the SASL response and the host name to open.
-fn client_login(broker: &Broker, url: &BrokerUrl) -> Result<ClientLogin, Disconnect> {
+fn client_login(broker: &Broker, url: &BrokerUrl) -> ClientLogin {
     let user = broker.common.username.as_deref();
     let (mechanism, response) = match broker.amqp.mechanism(user.is_some()) {
         Mechanism::Plain => {
-            let (user, password) = (user.unwrap_or_default(), broker.password()?);
+            let (user, password) = (user.unwrap_or_default(), broker.password());
             let password = password.as_ref().map_or("", |secret| secret.expose());
             (
                 "PLAIN",
@@ -398,11 +398,11 @@ fn client_login(broker: &Broker, url: &BrokerUrl) -> Result<ClientLogin, Disconn
         "/" => url.host.clone(),
         vhost => format!("vhost:{vhost}").into(),
     };
-    Ok(ClientLogin {
+    ClientLogin {
         mechanism: mechanism.into(),
         response: Zeroizing::new(response),
         hostname: Some(hostname),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -419,7 +419,7 @@ mod tests {
             broker.amqp.mechanism = Some(mechanism);
             broker.common.username = Some("gw".into());
             broker.common.password = Some(Secret::new("pw"));
-            let login = client_login(&broker, &broker.urls[0]).unwrap();
+            let login = client_login(&broker, &broker.urls[0]);
             assert!(!format!("{login:?}").contains("pw"));
             (login.response.to_vec(), login.hostname.unwrap())
         };

@@ -116,16 +116,16 @@ fn connect_options(broker: &Broker, nonce: &str, is_tls: bool) -> Result<Value, 
         Login::None => {}
         Login::Password { user, password } => {
             options["user"] = json!(user);
-            options["pass"] = json!(password.read()?.expose());
+            options["pass"] = json!(password.current().expose());
         }
-        Login::Token(token) => options["auth_token"] = json!(token.read()?.expose()),
+        Login::Token(token) => options["auth_token"] = json!(token.current().expose()),
         Login::Nkey(seed) => {
-            let (key, signature) = sign(seed.read()?.expose())?;
+            let (key, signature) = sign(seed.current().expose())?;
             options["nkey"] = json!(key);
             options["sig"] = json!(signature);
         }
         Login::Credentials(file) => {
-            let text = file.read()?;
+            let text = file.current();
             warn_if_expiring(&broker.name, text.expose());
             let (jwt, seed) = split_credentials(text.expose()).ok_or(reason::BAD_SEED)?;
             options["jwt"] = json!(jwt);
