@@ -1,5 +1,6 @@
 //! The connection status of a broker, shared between its component and the admin API.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ pub struct BrokerSnapshot {
     pub since: Instant,
     /// The protocol or server version of the open connection.
     pub version: Option<String>,
+    /// The address of the open connection, or several separated by commas.
+    pub address: Option<String>,
     /// The number of connections established so far.
     pub connects: u64,
     /// The number of messages sent to the broker and not yet acknowledged.
@@ -99,6 +102,7 @@ struct Entry {
     reason: Option<Reason>,
     since: Instant,
     version: Option<String>,
+    address: Option<String>,
     reconnect: watch::Sender<bool>,
 }
 
@@ -143,6 +147,7 @@ impl BrokerStatus {
             reason: Some(NOT_CONNECTED),
             since: Instant::now(),
             version: None,
+            address: None,
             reconnect: reconnect.clone(),
         };
         ConnectionStatus {
@@ -164,6 +169,7 @@ impl BrokerStatus {
             reason: worst.map_or(Some(NOT_CONNECTED), |entry| entry.reason.clone()),
             since: worst.map_or(connections.empty_since, |entry| entry.since),
             version: worst.and_then(|entry| entry.version.clone()),
+            address: connections.addresses(),
             connects: shared.connects.get(),
             in_flight: shared.in_flight.get().try_into().unwrap_or(0),
             rtt: rtt.map(Duration::from_secs_f64),
@@ -232,6 +238,13 @@ impl Default for BrokerStatus {
 }
 
 impl Connections {
+    fn addresses(&self) -> Option<String> {
+        let entries = self.entries.iter().map(|(_, entry)| entry);
+        let open = entries.filter(|entry| entry.state.is_connected());
+        let addresses: BTreeSet<_> = open.filter_map(|entry| entry.address.as_deref()).collect();
+        (!addresses.is_empty()).then(|| Vec::from_iter(addresses).join(", "))
+    }
+
     fn worst(&self) -> Option<&Entry> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
         // In the same state, prefer a connection with an error over one that has not tried yet.
@@ -260,6 +273,11 @@ impl ConnectionStatus {
             (entry.state, entry.reason) = (BrokerState::Running, None);
             (entry.since, entry.version) = (Instant::now(), version);
         });
+    }
+
+    /// Sets the address to show while the connection is open.
+    pub fn set_address(&self, address: String) {
+        self.broker.shared.connections.lock().entries[self.key].address = Some(address);
     }
 
     /// Sets the state and its reason.

@@ -134,7 +134,7 @@ impl Adapter for HttpBroker {
             for (route, sink) in routes {
                 let span = error_span!("broker", broker = %name, route = route.map(field::display));
                 let (server, metrics) = (Arc::clone(&server), Arc::clone(&metrics));
-                let mut connector = RouteConnector::new(server, metrics, sink);
+                let mut connector = RouteConnector::new(server, pool.clone(), metrics, sink);
                 let (pool, status) = (pool.clone(), cx.status.connection());
                 let stop = tasks.token().clone();
                 let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };

@@ -23,6 +23,20 @@ use crate::{BrokerUrl, Disconnect, DisconnectKind, Stream, tls, websocket};
 /// The delay before the next IP address of a host is tried as well (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
+#[cfg(feature = "test-util")]
+static HOSTS: std::sync::LazyLock<arc_swap::ArcSwap<std::collections::HashMap<String, u16>>> =
+    std::sync::LazyLock::new(Default::default);
+
+/// Sends this process's next connections to `host` to a loopback port, as a DNS change would.
+#[cfg(feature = "test-util")]
+pub fn set_host(host: &str, port: u16) {
+    HOSTS.rcu(|hosts| {
+        let mut hosts = (**hosts).clone();
+        hosts.insert(host.to_owned(), port);
+        hosts
+    });
+}
+
 /// Connects to `url`, and performs the TLS and WebSocket handshakes that its scheme requires.
 ///
 /// `alpn` has the protocol's ALPN name, which is offered if `tls.alpn` is `true`. Use
@@ -71,6 +85,11 @@ pub async fn with_timeout<T>(
 ///
 /// Returns [`DisconnectKind::Unreachable`] with the error of the last attempt.
 pub async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, Disconnect> {
+    #[cfg(feature = "test-util")]
+    let (host, port) = HOSTS
+        .load()
+        .get(host)
+        .map_or((host, port), |port| ("127.0.0.1", *port));
     // Resolver errors have no `ErrorKind` of their own.
     let not_found = |error| unreachable(&io::Error::new(io::ErrorKind::NotFound, error));
     let mut addresses = lookup_host((host, port))

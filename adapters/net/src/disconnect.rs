@@ -61,10 +61,11 @@ impl DisconnectKind {
     }
 }
 
-/// The delay before the next connection attempt.
+/// The delay before the next connection attempt. After a failed attempt, other servers are tried
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// The configured exponential backoff. Every server is tried once before the first delay.
+    /// The configured exponential backoff.
     Backoff,
     /// The configured backoff, capped at this duration.
     AtMost(Duration),

@@ -27,6 +27,8 @@ mod verifier;
 mod websocket;
 
 pub use certificate::ClientCertificate;
+#[cfg(feature = "test-util")]
+pub use dial::set_host;
 pub use dial::{configure_socket, connect_tcp, dial, extend_backlog, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use expiry::certificate_expiry;

@@ -18,9 +18,10 @@ const AVOID_FOR: Duration = Duration::from_secs(120);
 
 /// The servers of one broker, with failover between them. Clones share their state.
 ///
-/// The pool keeps using a server until an attempt fails. While the broker is unreachable or rejects
-/// the login, only one of the connections that share a pool dials, and the others report its
-/// result. A hundred routes therefore cause no more attempts than one.
+/// The pool keeps using a server until it fails, and tries every server once before it backs off.
+/// While the broker is unreachable or rejects the login, only one of the connections that share a
+/// pool dials, and the others report its result. A hundred routes therefore cause no more attempts
+/// than one.
 #[derive(Debug, Clone)]
 pub struct ServerPool {
     state: Arc<watch::Sender<PoolState>>,
@@ -39,8 +40,6 @@ struct PoolState {
     /// A generation number that each failure increments. Attempts that started in the same
     /// generation count as one failure.
     generation: u64,
-    /// The failures since the last success or delay.
-    failures_in_pass: usize,
     last_failure: Option<(BrokerUrl, Disconnect)>,
     delays: RetryDelays,
 }
@@ -49,6 +48,10 @@ struct PoolState {
 struct Server {
     url: BrokerUrl,
     avoid_until: Option<Instant>,
+    /// The earliest time of the next attempt at this server.
+    not_before: Instant,
+    /// Whether an attempt has failed since the last success or backoff.
+    has_failed: bool,
 }
 
 #[derive(Debug)]
@@ -133,6 +136,21 @@ impl ServerPool {
         });
     }
 
+    /// Moves on from `url`, which accepts connections but does not work, and does not dial it again
+    /// for `pause`.
+    pub fn fail_over(&self, url: &BrokerUrl, pause: Duration) {
+        self.state.send_modify(|state| {
+            let is_temporary = |redirect: &mut Redirect| !redirect.is_permanent;
+            state.redirect.take_if(is_temporary);
+            if let Some(index) = state.position(url) {
+                state.servers[index].not_before = Instant::now() + pause;
+                if state.current == index {
+                    state.current = (index + 1) % state.servers.len();
+                }
+            }
+        });
+    }
+
     /// Returns whether the pool has a server other than `url` that is not being avoided.
     #[must_use]
     pub fn has_alternative(&self, url: &BrokerUrl) -> bool {
@@ -145,10 +163,16 @@ impl ServerPool {
         self.state.borrow().delays.settings
     }
 
-    /// Cancels the delay before the next attempt.
+    /// Cancels the delay before the next attempt, and restarts the backoff.
     pub(crate) fn retry_now(&self) {
         let now = Instant::now();
-        self.state.send_modify(|state| state.retry_at = now);
+        self.state.send_modify(|state| {
+            state.retry_at = now;
+            state.delays.reset();
+            for server in &mut state.servers {
+                server.not_before = now;
+            }
+        });
     }
 
     /// Waits until the caller may dial, or until another connection's attempt fails. Cancel safe.
@@ -158,8 +182,9 @@ impl ServerPool {
         loop {
             let (mut permission, mut wake_at) = (None, None);
             self.state.send_if_modified(|state| {
-                let is_due = state.retry_at <= Instant::now();
-                if state.is_reachable || (is_due && !state.is_probing) {
+                let due_at = state.due_at();
+                let is_due = due_at <= Instant::now();
+                if is_due && (state.is_reachable || !state.is_probing) {
                     state.is_probing |= !state.is_reachable;
                     permission = Some(DialPermission::Dial(Attempt {
                         pool: self.clone(),
@@ -172,7 +197,7 @@ impl ServerPool {
                 {
                     permission = Some(DialPermission::Failed(url, failure));
                 } else if !is_due {
-                    wake_at = Some(state.retry_at);
+                    wake_at = Some(due_at);
                 }
                 false
             });
@@ -191,7 +216,8 @@ impl Attempt {
     pub(crate) fn record_success(self) {
         self.pool.state.send_modify(|state| {
             state.is_reachable = true;
-            state.failures_in_pass = 0;
+            state.retry_at = Instant::now();
+            state.start_pass();
             state.last_failure = None;
             state.delays.reset();
         });
@@ -211,17 +237,25 @@ impl Attempt {
             state.is_reachable = false;
             state.last_failure = Some((self.url.clone(), failure.clone()));
             state.redirect.take_if(|redirect| !redirect.is_permanent);
-            state.current = (state.current + 1) % state.servers.len();
-            state.failures_in_pass += 1;
-            let has_untried =
-                state.redirect.is_none() && state.failures_in_pass < state.servers.len();
+            let index = state.position(&self.url).unwrap_or(state.current);
+            state.current = (index + 1) % state.servers.len();
+            state.servers[index].has_failed = true;
+            // A long delay protects one server, and need not keep the pool from the others.
+            let is_per_server =
+                state.redirect.is_none() && matches!(failure.retry, Retry::Slow | Retry::After(_));
+            if is_per_server {
+                state.servers[index].not_before = now + state.delays.next(failure.retry);
+            }
             state.retry_at = now;
-            if failure.retry != Retry::Backoff || !has_untried {
-                state.failures_in_pass = 0;
-                state.retry_at += state.delays.next(failure.retry);
+            let is_untried = |server: &Server| !server.has_failed && server.not_before <= now;
+            if state.redirect.is_some() || !state.servers.iter().any(is_untried) {
+                state.start_pass();
+                if !is_per_server {
+                    state.retry_at += state.delays.next(failure.retry);
+                }
             }
         });
-        let retry_at = self.pool.state.borrow().retry_at;
+        let retry_at = self.pool.state.borrow().due_at();
         retry_at.saturating_duration_since(now)
     }
 }
@@ -247,30 +281,55 @@ impl PoolState {
             is_probing: false,
             retry_at: Instant::now(),
             generation: 0,
-            failures_in_pass: 0,
             last_failure: None,
             delays: RetryDelays::new(reconnect),
         }
     }
 
-    /// Returns the server to dial. An avoided server is used only if there is no other.
+    fn position(&self, url: &BrokerUrl) -> Option<usize> {
+        self.servers.iter().position(|server| server.url == *url)
+    }
+
+    fn start_pass(&mut self) {
+        for server in &mut self.servers {
+            server.has_failed = false;
+        }
+    }
+
+    /// Returns the earliest time of the next attempt.
+    fn due_at(&self) -> Instant {
+        let first = self.servers.iter().map(|server| server.not_before).min();
+        let first = first.filter(|_| self.redirect.is_none());
+        first.map_or(self.retry_at, |first| first.max(self.retry_at))
+    }
+
+    /// Returns the server to dial. An avoided server is used only if the others have failed.
     fn select_server(&mut self) -> BrokerUrl {
         if let Some(redirect) = &self.redirect {
             return redirect.url.clone();
         }
-        let count = self.servers.len();
-        let mut order = (0..count).map(|offset| (self.current + offset) % count);
-        let preferred = order.find(|index| !self.servers[*index].is_avoided());
+        let (count, now) = (self.servers.len(), Instant::now());
+        let order = (0..count).map(|offset| (self.current + offset) % count);
+        let preferred = order.min_by_key(|index| {
+            let server = &self.servers[*index];
+            (
+                server.not_before > now,
+                server.has_failed,
+                server.is_avoided(),
+            )
+        });
         self.current = preferred.unwrap_or(self.current);
         self.servers[self.current].url.clone()
     }
 }
 
 impl Server {
-    const fn new(url: BrokerUrl) -> Self {
+    fn new(url: BrokerUrl) -> Self {
         Self {
             url,
             avoid_until: None,
+            not_before: Instant::now(),
+            has_failed: false,
         }
     }
 

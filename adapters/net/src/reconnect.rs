@@ -15,8 +15,11 @@ use weida_bridge::Untrusted;
 use weida_bridge::status::{BrokerState, ConnectionStatus};
 
 use crate::pool::{Attempt, DialPermission};
-use crate::retry_delay::RetryDelays;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, ServerPool};
+use crate::retry_delay::{RetryDelays, was_healthy};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool};
+
+/// After this many short connections in a row, the next attempt goes to the next server.
+const MAX_SHORT_CONNECTIONS: u32 = 3;
 
 /// The protocol-specific part of a broker connection. [`keep_connected`] drives it.
 pub trait Connector: Send {
@@ -82,7 +85,7 @@ pub async fn keep_connected<C: Connector>(
     shutdown: &CancellationToken,
 ) {
     let mut delays = RetryDelays::new(pool.settings());
-    let mut delay = Duration::ZERO;
+    let (mut delay, mut short_connections) = (Duration::ZERO, 0);
     loop {
         let waiting = wait_for_attempt(connector, pool, &status, delay);
         let Some(attempt) = shutdown.run_until_cancelled(waiting).await else {
@@ -103,6 +106,7 @@ pub async fn keep_connected<C: Connector>(
                 attempt.record_success();
                 let (opened, version) = (Instant::now(), connector.version(&connection));
                 info!(addr = %url, version, "connected");
+                status.set_address(url.to_string());
                 status.set_connected(version);
                 let context = OpenConnection {
                     url: &url,
@@ -113,7 +117,16 @@ pub async fn keep_connected<C: Connector>(
                 if delays.settings != pool.settings() {
                     delays = RetryDelays::new(pool.settings());
                 }
-                delay = delays.after_connection(&disconnect, opened.elapsed());
+                let lifetime = opened.elapsed();
+                delay = delays.after_connection(&disconnect, lifetime);
+                short_connections = match suggests_failover(&disconnect, lifetime) {
+                    true => short_connections + 1,
+                    false => 0,
+                };
+                if short_connections == MAX_SHORT_CONNECTIONS {
+                    short_connections = 0;
+                    pool.fail_over(&url, Duration::ZERO);
+                }
                 (disconnect, delay)
             }
         };
@@ -126,6 +139,22 @@ pub async fn keep_connected<C: Connector>(
     }
     let label = DisconnectKind::Shutdown.as_str();
     status.broker().count_disconnect(label);
+}
+
+/// Returns whether another server may do better than one that ended a connection like this.
+fn suggests_failover(disconnect: &Disconnect, lifetime: Duration) -> bool {
+    use DisconnectKind::{Redirected, TakenOver};
+
+    let is_about_the_server = match disconnect.retry {
+        Retry::Backoff => true,
+        // A single message may be the cause, and the server has taken others.
+        Retry::AtMost(_) => !disconnect.made_progress,
+        Retry::Slow | Retry::After(_) | Retry::Now => false,
+    };
+    is_about_the_server
+        && !disconnect.is_route_only
+        && !matches!(disconnect.kind, Redirected | TakenOver)
+        && !was_healthy(disconnect, lifetime)
 }
 
 /// Waits for `delay`, and then until the pool allows an attempt.
@@ -168,7 +197,8 @@ fn log(disconnect: &Disconnect, url: &BrokerUrl, retry_in: Duration, status: &Co
         .as_deref()
         .map(Untrusted)
         .map(field::debug);
-    let is_repeated = status.broker().snapshot().reason.as_deref() == Some(reason);
+    let shown = status.broker().snapshot().reason;
+    let is_repeated = shown.is_some_and(|shown| shown.starts_with(reason));
     if disconnect.kind == DisconnectKind::Requested {
         info!(reason, "reconnecting to broker");
     } else if is_repeated || disconnect.is_route_only {
@@ -189,7 +219,7 @@ fn report<C: Connector>(
             true => BrokerState::Broken,
             false => BrokerState::Connecting,
         };
-        status.set(state, Some(disconnect.reason.into()));
+        status.set(state, Some(disconnect.to_string().into()));
     }
     connector.disconnected(url, disconnect);
 }

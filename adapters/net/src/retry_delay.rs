@@ -61,11 +61,15 @@ impl RetryDelays {
         {
             self.reset();
         }
-        let was_healthy = lifetime >= STABLE_LIFETIME
-            || (disconnect.made_progress && lifetime >= MIN_HEALTHY_LIFETIME);
+        let was_healthy = was_healthy(disconnect, lifetime);
         match disconnect.retry {
             Retry::Backoff | Retry::AtMost(_) if was_healthy => Duration::ZERO,
             retry => self.next(retry),
         }
     }
+}
+
+/// Returns whether a connection that was open for `lifetime` has shown that its server works.
+pub(crate) fn was_healthy(disconnect: &Disconnect, lifetime: Duration) -> bool {
+    lifetime >= STABLE_LIFETIME || (disconnect.made_progress && lifetime >= MIN_HEALTHY_LIFETIME)
 }

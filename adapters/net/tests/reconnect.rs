@@ -148,6 +148,21 @@ async fn short_connections_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rejected_login_delays_only_its_own_server() {
+    let pool = pool(&["denied", "a"]);
+    let attempts = attempts(&pool, 1, async |_| sleep_millis(700).await).await;
+    assert_eq!(attempts, ["denied@0", "a@0", "a@200", "a@600"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn avoided_server_is_used_when_the_others_are_down() {
+    let pool = pool(&["up", "a"]);
+    pool.avoid(&url("up"));
+    let attempts = attempts(&pool, 1, async |_| sleep_millis(700).await).await;
+    assert_eq!(attempts, ["a@0", "up@0"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn discovered_server_replaces_an_avoided_one() {
     let pool = pool(&["a"]);
     assert!(!pool.has_alternative(&url("a")));

@@ -203,7 +203,11 @@ fn render(detail: &Value) -> String {
         };
         let (name, state) = (sanitize(&broker["name"]), sanitize(&broker["state"]));
         let shard = shards::suffix(broker);
-        line("broker", &format!("{name}{shard} {state}{reason}"));
+        let address = match sanitize(&broker["address"]) {
+            address if address.is_empty() => address,
+            address => format!(" at {address}"),
+        };
+        line("broker", &format!("{name}{shard} {state}{address}{reason}"));
     }
     for route in as_array(&status["routes"]) {
         let reason = route_reason(route);

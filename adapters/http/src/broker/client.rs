@@ -29,11 +29,15 @@ use weida_bridge::metrics::{Counter, MetricsScope};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream};
 
 use super::config::Server;
+use super::response::describe;
 use crate::body::{self, BodyError};
 use crate::metrics;
 
 /// How long an unused connection stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A connection of this age is not used again, so that busy routes follow changes of DNS records and
+/// client certificates.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// How long a used connection may take to become ready for the next request.
 const READY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The largest response head.
@@ -112,6 +116,7 @@ pub(super) enum SendError {
 struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     driver: Driver,
+    opened: Instant,
     last_used: Option<Instant>,
 }
 
@@ -143,6 +148,8 @@ pub(super) struct Client {
     tls: Mutex<Option<(TlsConnector, u64)>>,
     /// The most recently used connection is last.
     idle: Mutex<Vec<Connection>>,
+    /// How many requests in a row found the server unavailable, and its last answer.
+    unavailable: Mutex<Option<(u32, String)>>,
     metrics: Arc<ClientMetrics>,
 }
 
@@ -157,6 +164,7 @@ impl Client {
             host: crate::headers::value(host),
             url: url.clone(),
             idle: Mutex::default(),
+            unavailable: Mutex::default(),
             server,
             tls: Mutex::default(),
             metrics,
@@ -215,6 +223,7 @@ impl Client {
         Ok(Connection {
             sender,
             driver: Driver(Some(Box::new(driver))),
+            opened: Instant::now(),
             last_used: None,
         })
     }
@@ -270,6 +279,7 @@ impl Client {
                 },
                 None => {
                     self.metrics.timeouts.inc();
+                    self.record(Some("no response within `http.request_timeout`".into()));
                     SendError::TimedOut(self.server.request_timeout)
                 }
             };
@@ -284,8 +294,16 @@ impl Client {
             .driver
             .run(body::read(&mut incoming, limit.bytes, &mut body));
         let body_result = timeout(limit.time, read).await.ok();
-        if matches!(body_result, Some(Ok(()))) && connection.driver.0.is_some() {
-            connection.last_used = Some(Instant::now());
+        self.record(
+            matches!(head.status.as_u16(), 502..=504)
+                .then(|| describe(head.status, &head.headers, &body)),
+        );
+        let now = Instant::now();
+        if matches!(body_result, Some(Ok(())))
+            && connection.driver.0.is_some()
+            && now < connection.opened + MAX_CONNECTION_AGE
+        {
+            connection.last_used = Some(now);
             self.idle.lock().push(connection);
         }
         Ok(Response {
@@ -313,6 +331,21 @@ impl Client {
             Ok(Err(SendError::Lost { error, .. })) => Err(lost(&error)),
             Ok(Err(SendError::TimedOut(_))) | Err(_) => Err(Disconnect::TIMED_OUT),
         }
+    }
+
+    /// Records the result of a request. `answer` is set if it found the server unavailable.
+    fn record(&self, answer: Option<String>) {
+        let mut unavailable = self.unavailable.lock();
+        let count = unavailable.as_ref().map_or(0, |(count, _)| *count);
+        *unavailable = answer.map(|answer| (count.saturating_add(1), answer));
+    }
+
+    /// If at least `requests` in a row found the server unavailable, returns its last answer and
+    /// closes the idle connections, so that the next request resolves the host name again.
+    pub(super) fn take_outage(&self, requests: u32) -> Option<String> {
+        let (_, answer) = (self.unavailable.lock()).take_if(|(count, _)| *count >= requests)?;
+        self.idle.lock().clear();
+        Some(answer)
     }
 
     /// Closes the connections that have not been used for a while.

@@ -9,7 +9,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, interval, sleep_until};
 use weida_bridge::engine::Ordering;
 use weida_bridge::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
-use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection};
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool,
+};
 
 use super::client::{Client, ClientMetrics};
 use super::config::{Server, SinkConfig};
@@ -19,6 +21,12 @@ use super::sender::{Sender, SentBatch};
 
 /// The interval at which idle connections are checked.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
+/// After this many timeouts and 502, 503 or 504 responses in a row, a route tries the next address.
+const FAILOVER_AFTER: u32 = 3;
+/// The delay is short, because a single message may be the cause.
+const UNAVAILABLE: Disconnect =
+    Disconnect::new(DisconnectKind::Refused, "the server is unavailable")
+        .with_retry(Retry::AtMost(Duration::from_secs(1)));
 
 /// Runs a route while its server can be reached.
 ///
@@ -26,6 +34,7 @@ const IDLE_CHECK: Duration = Duration::from_secs(5);
 /// reach it.
 pub(super) struct RouteConnector {
     server: Arc<Server>,
+    pool: ServerPool,
     metrics: Arc<ClientMetrics>,
     /// `None` for a broker without routes.
     sink: Option<RouteSink>,
@@ -34,11 +43,13 @@ pub(super) struct RouteConnector {
 impl RouteConnector {
     pub(super) const fn new(
         server: Arc<Server>,
+        pool: ServerPool,
         metrics: Arc<ClientMetrics>,
         sink: Option<RouteSink>,
     ) -> Self {
         Self {
             server,
+            pool,
             metrics,
             sink,
         }
@@ -57,7 +68,7 @@ impl Connector for RouteConnector {
 
     async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
         match &mut self.sink {
-            Some(sink) => sink.serve(client, link).await,
+            Some(sink) => sink.serve(client, &self.pool, link).await,
             None => stop_requested(link).await,
         }
     }
@@ -113,7 +124,12 @@ impl RouteSink {
         }
     }
 
-    async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
+    async fn serve(
+        &mut self,
+        client: Client,
+        pool: &ServerPool,
+        link: OpenConnection<'_>,
+    ) -> Disconnect {
         let max_requests = client.server.max_connections;
         let sender = Sender {
             client,
@@ -129,6 +145,9 @@ impl RouteSink {
             if requests.is_empty()
                 && let Some(disconnect) = self.stopping.take()
             {
+                // After a failover, the pool keeps the pause of this server.
+                self.paused_until
+                    .take_if(|_| disconnect.reason == UNAVAILABLE.reason);
                 return disconnect;
             }
             let now = Instant::now();
@@ -157,6 +176,7 @@ impl RouteSink {
                     while let Some(Some(sent)) = requests.next().now_or_never() {
                         self.finish(&sent, link.url);
                     }
+                    self.fail_over_if_unavailable(&sender.client, pool);
                 }
                 disconnect = &mut stop, if self.stopping.is_none() => {
                     self.paused_until = None;
@@ -204,6 +224,21 @@ impl RouteSink {
         {
             self.handle.set_state(disconnect.route_state(url));
             self.stop(disconnect.clone());
+        }
+    }
+
+    fn fail_over_if_unavailable(&mut self, client: &Client, pool: &ServerPool) {
+        // During a pause, there are no further responses to wait for.
+        let requests = self.paused_until.map_or(FAILOVER_AFTER, |_| 1);
+        if let Some(answer) = client.take_outage(requests)
+            && pool.has_alternative(&client.url)
+            && self.stopping.is_none()
+        {
+            let pause = self.paused_until.map(|until| until - Instant::now());
+            pool.fail_over(&client.url, pause.unwrap_or_default());
+            let disconnect = UNAVAILABLE.with_detail(answer);
+            self.handle.set_state(disconnect.route_state(&client.url));
+            self.stop(disconnect);
         }
     }
 

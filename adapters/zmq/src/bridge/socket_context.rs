@@ -432,6 +432,12 @@ impl SocketContext {
             ConnectionState::Connected => None,
             ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => Some(reason),
         };
+        if !self.config.connect.is_empty() {
+            let mut endpoints = self.socket.endpoints();
+            endpoints.retain(|entry| matches!(entry.state, EndpointState::Active));
+            let addresses = Vec::from_iter(endpoints.iter().map(|entry| &*entry.endpoint));
+            status.set_address(addresses.join(", "));
+        }
         status.set(broker_state, reason.cloned());
         let (ends, reported) = &mut *self.routes.lock();
         if reported.as_ref() == Some(&state) {

@@ -23,6 +23,8 @@ pub(crate) struct BrokerInfo {
     protocol: String,
     /// Protocol version of the current connection.
     version: Option<String>,
+    /// Address of the current connection, or several separated by commas.
+    address: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
     state: String,
     /// Why the broker is not connected.
@@ -45,6 +47,7 @@ impl BrokerInfo {
             shard: state.shard(),
             protocol: broker.protocol.to_owned(),
             version: broker.version.clone(),
+            address: broker.address.clone(),
             state: broker.state.to_owned(),
             reason: broker.reason.as_deref().map(str::to_owned),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),

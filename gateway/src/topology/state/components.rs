@@ -60,6 +60,8 @@ pub struct BrokerSnapshot {
     pub protocol: &'static str,
     /// The protocol or server version of the open connection.
     pub version: Option<String>,
+    /// The address of the open connection, or several separated by commas.
+    pub address: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
     pub state: &'static str,
     /// Why the connection is not running.
@@ -134,6 +136,7 @@ impl GatewayState {
                 is_required_and_never_connected: status.connects == 0
                     && is_required(&component.name),
                 version: status.version,
+                address: status.address,
                 state: status.state.as_str(),
                 reason: status.reason,
                 since: status.since,

@@ -267,10 +267,12 @@ async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
     assert_eq!(status.state, BrokerState::Broken);
     assert_eq!(
         status.reason.as_deref(),
-        Some("another client connected with the same client ID; set a unique mqtt.client_id")
+        Some(
+            "another client connected with the same client ID; set a unique mqtt.client_id: \
+             SessionTakenOver (0x8e)"
+        )
     );
-    let details = "SessionTakenOver (0x8e) (mqtt://broker:1883)";
-    let reason = format!("{}: {details}", status.reason.unwrap());
+    let reason = format!("{} (mqtt://broker:1883)", status.reason.unwrap());
     let failed = ConnectionState::Failed(reason.into());
     assert_eq!(fixture.route_table.state_of("in"), Some(failed));
     fixture.next_dial().await;

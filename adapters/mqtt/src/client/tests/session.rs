@@ -192,7 +192,9 @@ async fn rejected_login_is_reported_and_retried_slowly() {
     let status = fixture.metrics.status.snapshot();
     let refused = (
         BrokerState::Broken,
-        Some("the broker rejected the login: bad user name or password"),
+        Some(
+            "the broker rejected the login: bad user name or password: BadUserNameOrPassword (0x86)",
+        ),
     );
     assert_eq!((status.state, status.reason.as_deref()), refused);
     assert_eq!(fixture.disconnects(DisconnectKind::Refused), 1);
