@@ -17,6 +17,8 @@ pub(super) const NOT_AUTHORIZED: u64 = 68;
 pub(super) enum SendFailure {
     /// The peer did not accept the message, but may accept it later.
     Unavailable(String),
+    /// The peer did not accept the message, and did not say whether the message is at fault.
+    Uncertain(String),
     /// The peer did not accept the message because it is shutting down.
     Draining,
     /// The connection ended, and the message may have arrived.
@@ -69,7 +71,10 @@ impl SendFailure {
                 "the headers are too large for the peer",
             ),
             EXPIRED => Self::Final(Outcome::Expired, "the message expired at the peer".into()),
-            _ => unavailable("the peer cannot take messages now"),
+            codes::CANCELED | codes::LIMIT_EXCEEDED | codes::RESTARTING => {
+                unavailable("the peer cannot take messages now")
+            }
+            _ => Self::Uncertain(format!("the peer refused the message with code {code}")),
         }
     }
 
@@ -77,6 +82,7 @@ impl SendFailure {
     pub(super) fn complete(self, sink: &Completer, id: DeliveryId, destination: &str) {
         let (outcome, reason) = match self {
             Self::Unavailable(reason) => (Outcome::Unavailable, reason),
+            Self::Uncertain(reason) => (Outcome::Uncertain, reason),
             Self::Draining => (Outcome::Unavailable, "the peer is shutting down".into()),
             Self::Lost => (Outcome::Indeterminate, "the connection was lost".into()),
             Self::Final(outcome, reason) => (outcome, reason),

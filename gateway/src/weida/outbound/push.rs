@@ -328,7 +328,9 @@ impl PushState {
                 self.return_unsent();
             }
             SendFailure::Lost => self.return_unsent(),
-            SendFailure::Unavailable(_) | SendFailure::Final(Outcome::Indeterminate, _) => {
+            SendFailure::Unavailable(_)
+            | SendFailure::Uncertain(_)
+            | SendFailure::Final(Outcome::Indeterminate, _) => {
                 self.is_path_checked = false;
                 let transfers = self.keys.get_mut(&key).into_iter();
                 let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
@@ -571,7 +573,7 @@ impl PendingReport {
             self.level
         );
         Err(match self.is_resend {
-            true => SendFailure::Unavailable(reason),
+            true => SendFailure::Uncertain(reason),
             false => SendFailure::Final(Outcome::Indeterminate, reason),
         })
     }

@@ -251,6 +251,7 @@ impl From<SendFailure> for Ending {
             SendFailure::Final(Outcome::Expired, _) => Self::Settled(Verdict::Done),
             SendFailure::Final(..)
             | SendFailure::Unavailable(_)
+            | SendFailure::Uncertain(_)
             | SendFailure::Draining
             | SendFailure::Lost => Self::Settled(Verdict::Released),
         }

@@ -165,10 +165,7 @@ impl Outbox {
     pub(super) fn abandon(&mut self, disconnect: &Disconnect, metrics: &BrokerMetrics) {
         // A message may have caused the disconnect only if the server closed the connection, so
         // only then does the attempt count toward poison message detection.
-        let closed_by_server = matches!(
-            disconnect.kind,
-            DisconnectKind::Lost | DisconnectKind::ProtocolError
-        );
+        let closed_by_server = disconnect.kind == DisconnectKind::Lost;
         let in_flight = self
             .in_flight
             .drain(..)

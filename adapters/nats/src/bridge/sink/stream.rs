@@ -294,7 +294,7 @@ impl StreamSession {
                 format!("{stream} refused the message for subject {subject}: {error}"),
             ),
         };
-        if outcome == Outcome::Unavailable {
+        if matches!(outcome, Outcome::Unavailable | Outcome::Uncertain) {
             if matches!(error, ApiError::Request(_)) {
                 self.on_unanswered();
             }
@@ -386,8 +386,8 @@ impl StreamSession {
     }
 }
 
-/// Maps a publish error to an outcome: `Refused` if the message is at fault, or `Unavailable` if a
-/// retry may succeed.
+/// Maps a publish error to an outcome: `Refused` if the message is at fault, `Unavailable` if the
+/// stream is, and `Uncertain` if the error code is not known.
 fn classify(error: &ApiError) -> Outcome {
     let ApiError::Server {
         status,
@@ -399,12 +399,11 @@ fn classify(error: &ApiError) -> Outcome {
     };
     match *number {
         code::MESSAGE_TOO_LARGE | code::HEADERS_TOO_LARGE => Outcome::Refused(Refusal::TooLarge),
-        code::ACCOUNT_FULL | code::SEALED => Outcome::Unavailable,
-        code::ROLLUP_FAILED => Outcome::Refused(Refusal::Rejected),
         // The store reports this under its general error code, as "message to large" in 2.9.
         _ if description.starts_with("message to") => Outcome::Refused(Refusal::TooLarge),
-        _ if *status == 400 => Outcome::Refused(Refusal::Rejected),
-        _ => Outcome::Unavailable,
+        _ if code::BAD_MESSAGE.contains(number) => Outcome::Refused(Refusal::Rejected),
+        _ if code::OUTAGE.contains(number) || *status == 429 => Outcome::Unavailable,
+        _ => Outcome::Uncertain,
     }
 }
 

@@ -18,20 +18,39 @@ pub(crate) mod code {
     pub(crate) const NO_MESSAGE: u64 = 10037;
     /// Too few servers can take the stream's replicas.
     pub(crate) const NO_PEERS: u64 = 10005;
-    /// The account has used up its storage.
-    pub(crate) const ACCOUNT_FULL: u64 = 10002;
     /// The subject's last sequence is not the expected one.
     pub(crate) const WRONG_REVISION: u64 = 10071;
     /// Like [`WRONG_REVISION`], while a cluster is still storing the subject's last message.
     pub(crate) const REVISION_IN_FLIGHT: u64 = 10164;
-    /// The stream is sealed.
-    pub(crate) const SEALED: u64 = 10109;
-    /// The stream does not permit the message's `Nats-Rollup` header.
-    pub(crate) const ROLLUP_FAILED: u64 = 10111;
     /// The headers are larger than a stream stores.
     pub(crate) const HEADERS_TOO_LARGE: u64 = 10097;
     /// The message exceeds the stream's size limit.
     pub(crate) const MESSAGE_TOO_LARGE: u64 = 10054;
+    /// The errors of a publish that its subject or headers cause.
+    pub(crate) const BAD_MESSAGE: [u64; 6] = [
+        10060, // Another stream has the subject.
+        10070, // The last message ID is not the expected one.
+        WRONG_REVISION,
+        10111, // `Nats-Rollup` is not permitted.
+        10165, // `Nats-TTL` is invalid.
+        10166, // `Nats-TTL` is not permitted.
+    ];
+    /// The errors of a publish that the state of the stream, account or server causes.
+    pub(crate) const OUTAGE: [u64; 13] = [
+        10002, // The account has used up its storage.
+        10008, // JetStream is temporarily unavailable.
+        10023, // The server has insufficient resources.
+        10028, // The server has insufficient memory.
+        10039, // JetStream is not enabled for the account.
+        10047, // The server has insufficient storage.
+        NO_STREAM,
+        10076, // JetStream is not enabled.
+        10077, // The stream is full, or its store has failed.
+        10109, // The stream is sealed.
+        10118, // The stream is offline.
+        10158, // An earlier copy of the message is still being stored.
+        REVISION_IN_FLIGHT,
+    ];
 }
 
 /// A client of the JetStream API on one connection.
