@@ -6,12 +6,13 @@ use weida_testkit::eventually;
 
 use crate::fixture::{
     Fixture, Server, TIMEOUT, Table, Version, broker_config, bucket_source, connect_client,
-    envelope, next, push, request, request_sink, stream_sink,
+    envelope, next, publish_raw, push, request, request_sink, stream_sink,
 };
 use crate::with_both;
 
 with_both! {
     values_are_written_read_and_watched;
+    malformed_header_does_not_block_the_watch;
 }
 
 async fn values_are_written_read_and_watched(version: Version) {
@@ -103,5 +104,28 @@ async fn values_are_written_read_and_watched(version: Version) {
         Outcome::Refused(Refusal::UnknownEndpoint)
     );
     assert!(eventually(|| changes.try_next().is_none(), TIMEOUT).await);
+    fixture.stop().await;
+}
+
+/// async-nats would otherwise disconnect at every new watch.
+async fn malformed_header_does_not_block_the_watch(version: Version) {
+    let server = Server::start(version).await;
+    let client = connect_client(&server).await;
+    let config = json!({ "name": "KV_cfg", "subjects": ["$KV.cfg.>"], "max_msgs_per_subject": 5 });
+    client.api("STREAM.CREATE.KV_cfg", config).await;
+    let malformed = b"NATS/1.0\r\nx: \xe4\r\n\r\n";
+    publish_raw(&server, "$KV.cfg.odd", malformed, b"1").await;
+    client.stream_publish("$KV.cfg.a", "old").await;
+    client.stream_publish("$KV.cfg.a", "2").await;
+    let route_table = MemoryRouteTable::new();
+    let changes = route_table.add_ingress("watch", Outcome::Accepted);
+    let sources = vec![bucket_source("watch", "cfg", ">")];
+    let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
+    assert_eq!(next(&changes).await.payload, "1");
+    assert_eq!(next(&changes).await.payload, "2");
+    publish_raw(&server, "$KV.cfg.odd", malformed, b"3").await;
+    client.stream_publish("$KV.cfg.a", "4").await;
+    assert_eq!(next(&changes).await.payload, "3");
+    assert_eq!(next(&changes).await.payload, "4");
     fixture.stop().await;
 }

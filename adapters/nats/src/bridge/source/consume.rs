@@ -20,7 +20,7 @@ use weida_net::{Disconnect, DisconnectKind};
 pub(super) use self::max_deliver::is_advisory;
 
 use self::max_deliver::ExhaustedMessages;
-use self::poison::PoisonDetector;
+pub(super) use self::poison::PoisonDetector;
 use self::session::ConsumerSession;
 use super::convert::{ConvertedMessage, Converter};
 use crate::client::{

@@ -7,6 +7,7 @@
 //! all values if the destination asks for them, and a purge for each key that has vanished.
 
 mod forwarded;
+mod one_by_one;
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -19,10 +20,11 @@ use tracing::{debug, info};
 use weida_bridge::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Resent, ResyncRequests, SourceHandle, Topic,
 };
-use weida_net::Disconnect;
+use weida_net::{Disconnect, DisconnectKind};
 
 pub(super) use self::forwarded::ForwardedKeys;
 use self::forwarded::MAX_KEYS;
+use super::consume::PoisonDetector;
 use super::convert::{ConvertedMessage, Converter};
 use super::fetcher::{Fetcher, on_status};
 use crate::bridge::into_disconnect;
@@ -77,6 +79,7 @@ pub(crate) struct BucketSource {
     has_lost_all: bool,
     /// Whether the next check replaces the watch, to send values again.
     must_restart: bool,
+    poison: PoisonDetector,
 }
 
 impl BucketSource {
@@ -111,6 +114,7 @@ impl BucketSource {
             is_resyncing: false,
             has_lost_all: false,
             must_restart: false,
+            poison: PoisonDetector::default(),
         }
     }
 
@@ -149,6 +153,14 @@ impl BucketSource {
             self.is_listing = after.is_none();
             if let Some(clock) = self.clock.as_mut().filter(|_| after.is_none()) {
                 *clock = ChangeClock::default();
+            }
+            if self.poison.is_suspected(Instant::now(), Duration::ZERO) {
+                self.poison.reset();
+                let read = self.read_one_by_one(&api, &filter, after, &context.metrics);
+                match context.drive(connection, Box::pin(read)).await? {
+                    Ok(()) => continue,
+                    Err(error) => debug!(%error, "failed to read the bucket's values one by one"),
+                }
             }
             let created = create_watch_consumer(&api, &self.stream, &filter, after);
             let bound = context.drive(connection, created).await??;
@@ -300,7 +312,7 @@ impl BucketSource {
 
     fn on_message(
         &mut self,
-        mut message: IncomingMessage,
+        message: IncomingMessage,
         expected_seq: &mut u64,
         metrics: &BrokerMetrics,
     ) -> Result<(), Disconnect> {
@@ -320,6 +332,16 @@ impl BucketSource {
             ));
         }
         *expected_seq += 1;
+        self.on_change(message, &ack_subject, metrics);
+        Ok(())
+    }
+
+    fn on_change(
+        &mut self,
+        mut message: IncomingMessage,
+        ack_subject: &AckSubject,
+        metrics: &BrokerMetrics,
+    ) {
         if let Some(key) = message.subject.strip_prefix(&*self.prefix) {
             message.subject = key.into();
         }
@@ -334,11 +356,11 @@ impl BucketSource {
         let change = KeyChange::from_stored(&message.headers);
         let resent = (self.is_resyncing && (!is_new || is_copy)).then(|| message.clone());
         if is_new {
-            let converted = self.convert(message, &ack_subject, time, metrics);
+            let converted = self.convert(message, ack_subject, time, metrics);
             self.offer(converted, change);
         }
         if let Some(message) = resent {
-            let mut converted = self.convert(message, &ack_subject, time, metrics);
+            let mut converted = self.convert(message, ack_subject, time, metrics);
             Resent::Value.mark(&mut converted.envelope);
             self.offer(converted, change);
         }
@@ -347,7 +369,6 @@ impl BucketSource {
             self.resending.clear();
             (self.is_listing, self.is_resyncing) = (false, false);
         }
-        Ok(())
     }
 
     /// Converts a message of the watch. `time` is its time in a two-way mirror.
@@ -422,6 +443,9 @@ impl ConnectionHandler for BucketSource {
         context: &ConnectionContext,
     ) -> Disconnect {
         let disconnect = into_disconnect(self.run(&mut connection, context).await);
+        if disconnect.kind == DisconnectKind::Lost {
+            self.poison.on_connection_lost(Instant::now());
+        }
         self.forwarded.save().await;
         disconnect
     }

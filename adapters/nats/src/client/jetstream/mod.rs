@@ -16,4 +16,4 @@ pub(crate) use api::{ApiError, JetStreamApi, code, parse_pub_ack, parse_response
 pub(crate) use consumer::{
     BoundConsumer, ConsumerSpec, bind_consumer, consumer_state, create_watch_consumer,
 };
-pub(crate) use stored::{StoredMessage, get_message, next_message};
+pub(crate) use stored::{StoredMessage, get_message, last_message, next_message};

@@ -72,6 +72,15 @@ pub(crate) async fn next_message(
     get(api, stream, &json!({ "seq": seq, "next_by_subj": filter })).await
 }
 
+/// Returns the last message to `subject`.
+pub(crate) async fn last_message(
+    api: &JetStreamApi,
+    stream: &str,
+    subject: &str,
+) -> Result<Option<StoredMessage>, ApiError> {
+    get(api, stream, &json!({ "last_by_subj": subject })).await
+}
+
 async fn get(
     api: &JetStreamApi,
     stream: &str,

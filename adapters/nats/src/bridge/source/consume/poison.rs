@@ -16,14 +16,14 @@ const MAX_INSPECTED: u64 = 512;
 
 /// Detects disconnects that repeat at the interval of redeliveries.
 #[derive(Debug, Default)]
-pub(super) struct PoisonDetector {
+pub(crate) struct PoisonDetector {
     lost_at: Option<Instant>,
     interval: Option<Duration>,
 }
 
 impl PoisonDetector {
     /// Records a lost connection.
-    pub(super) fn on_connection_lost(&mut self, now: Instant) {
+    pub(crate) fn on_connection_lost(&mut self, now: Instant) {
         self.interval = self
             .lost_at
             .map(|before| now.saturating_duration_since(before));
@@ -32,14 +32,14 @@ impl PoisonDetector {
 
     /// Returns whether two recent disconnects were within a redelivery interval of each other,
     /// which a server restart does not cause.
-    pub(super) fn is_suspected(&self, now: Instant, ack_wait: Duration) -> bool {
+    pub(crate) fn is_suspected(&self, now: Instant, ack_wait: Duration) -> bool {
         let window = ack_wait * 2 + Duration::from_secs(10);
         let is_recent = |at: Instant| now.saturating_duration_since(at) < window;
         self.interval.is_some_and(|interval| interval < window)
             && self.lost_at.is_some_and(is_recent)
     }
 
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 }
