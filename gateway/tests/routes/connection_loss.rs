@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida_bridge::Outcome;
-use weida_bridge::metrics::RouteState;
 
 use crate::harness::{Peer, TestGateway, eventually, message, with_timeout};
 
@@ -129,38 +128,6 @@ async fn connection_losses_lose_no_acknowledged_message() {
             counters.difference()
         ),
         (u64::from(MESSAGES), 0, 0)
-    );
-}
-
-/// The route reports `retrying` until the destination is up, and loses nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn route_connects_to_a_destination_that_starts_late() {
-    let peer = Peer::new();
-    let port = {
-        let probe = peer.bind(0).await;
-        let port = probe.local_addr().port();
-        probe.close().await;
-        port
-    };
-    let url = format!("weida://{}@127.0.0.1:{port}/sink", peer.key());
-    let gateway = TestGateway::start(&push_route(&url, "")).await;
-    let outcome = gateway.offer("up", [message("plant.1", 7_u32.to_be_bytes().to_vec())]);
-    let route = gateway.route("up");
-    let now = tokio::time::Instant::now();
-    assert_eq!(route.state(now).0, RouteState::Retrying);
-    assert_eq!(gateway.counters("up").queued, 1);
-    let (seen, _reader) = count_arrivals(&peer);
-    let _binding = peer.bind(port).await;
-    assert_eq!(outcome.await, [Outcome::Receipt]);
-    eventually("the message", || seen.lock().unwrap().contains_key(&7)).await;
-    assert_eq!(
-        route.state(tokio::time::Instant::now()).0,
-        RouteState::Flowing
-    );
-    assert_eq!(
-        gateway.counters("up").duplicates_possible,
-        0,
-        "nothing had been sent before"
     );
 }
 

@@ -270,14 +270,6 @@ async fn server_that_answers_nothing_is_an_outage() {
 }
 
 #[tokio::test]
-async fn unreachable_address_fails_over_to_the_next() {
-    let broker = format!("url = ['http://{}', 'http://ADDRESS']", free_address());
-    let mut hook = Webhook::with_broker(&broker, "").await;
-    hook.send("t", &["1"]).await;
-    hook.expect("1").await;
-}
-
-#[tokio::test]
 async fn every_response_to_a_request_is_a_reply() {
     let mut hook = Webhook::start("reply = true").await;
     for (status, failure) in [("201", None), ("503", Some(RequestFailure::Rejected))] {

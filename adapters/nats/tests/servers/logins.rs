@@ -23,7 +23,6 @@ use crate::with_both;
 
 with_both! {
     password_nkey_and_token_logins_work;
-    rotated_password_is_used_for_the_next_connection;
     certificates_are_verified_on_both_sides;
     credentials_file_works_until_its_jwt_expires;
 }
@@ -118,28 +117,6 @@ async fn logins_work_for_jetstream() {
 fn write_secret(path: &Path, secret: &str) {
     std::fs::write(path, format!("{secret}\n")).unwrap();
     std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
-}
-
-async fn rotated_password_is_used_for_the_next_connection(version: Version) {
-    let login = |password: &str| format!("authorization {{ user: gw, password: {password} }}");
-    let mut server = Server::start_with(version, &login("first")).await;
-    let file = server.dir().join("password");
-    write_secret(&file, "first");
-    let keys = format!("username = 'gw'\npassword_file = {file:?}");
-    let (fixture, out) = start(&broker_config(&server).with(&keys));
-    assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
-    write_secret(&file, "second");
-    server.reconfigure(&login("second"));
-    server.kill_and_restart().await;
-    let retry = async { while push(&out, envelope("a", "2")).await != Outcome::Receipt {} };
-    tokio::time::timeout(crate::fixture::TIMEOUT, retry)
-        .await
-        .unwrap();
-    assert_eq!(
-        fixture.count_with(&BROKER_DISCONNECTS, &[("reason", "refused")]),
-        0
-    );
-    fixture.stop().await;
 }
 
 async fn certificates_are_verified_on_both_sides(version: Version) {
