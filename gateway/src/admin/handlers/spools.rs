@@ -187,8 +187,8 @@ pub(in crate::admin) async fn apply_action(
     Ok(Json(Done { messages }))
 }
 
-/// Starts moving the messages to a running route. Spooled messages are sent before that route's own,
-/// and dead letters join its dead letters.
+/// Starts moving the messages to a running route. Spooled messages are sent before that route's
+/// own, and dead letters join its dead letters.
 #[utoipa::path(post, path = "/api/v1/spools/{name}:move", tag = "spools",
     params(("name" = String, Path, description = "route name"), MoveQuery),
     responses((status = 200, body = Done), (status = 404), (status = 503)))]
