@@ -90,6 +90,8 @@ impl Sender {
         self.in_flight.inc_by(count);
         let _in_flight = InFlight(&self.in_flight, count);
         let (mut failed_keys, mut last) = (FxHashSet::default(), None::<Box<Failure>>);
+        // These are reported last, or the route would retry them while their keys are still busy.
+        let mut failed = Vec::new();
         let (mut next, mut later) = (Some(Cow::from(&messages)), Vec::new());
         while let Some(mut part) = next.take().or_else(|| later.pop()) {
             if let Some(failure) = &last {
@@ -99,9 +101,7 @@ impl Sender {
                     let must_wait = is_behind || failure.is_outage();
                     if must_wait {
                         failed_keys.insert(message.key);
-                        let reason = failure.reason.clone();
-                        self.completer
-                            .fail(message.id, Outcome::Unavailable, reason);
+                        failed.push((message.id, Outcome::Unavailable, failure.reason.clone()));
                     }
                     !must_wait
                 });
@@ -115,13 +115,17 @@ impl Sender {
                     self.completer
                         .complete(part.iter().map(|sent| sent.id).zip(outcomes));
                 }
-                Err(failure) if failure.is_outage() || part.len() == 1 => {
+                Err(failure) if failure.is_outage() => {
                     self.fail(&part, &failure);
-                    if failure.is_outage() || failure.outcome == Outcome::Uncertain {
-                        failed_keys.extend(part.iter().map(|message| message.key));
-                        last = Some(failure);
-                    }
+                    failed_keys.extend(part.iter().map(|message| message.key));
+                    last = Some(failure);
                 }
+                Err(failure) if part.len() == 1 && failure.outcome == Outcome::Uncertain => {
+                    failed.push((part[0].id, Outcome::Uncertain, failure.reason.clone()));
+                    failed_keys.insert(part[0].key);
+                    last = Some(failure);
+                }
+                Err(failure) if part.len() == 1 => self.fail(&part, &failure),
                 Err(_) => {
                     let middle = part.len() / 2;
                     later.push(Cow::from(part.to_mut().split_off(middle)));
@@ -130,6 +134,9 @@ impl Sender {
             }
         }
         drop((next, later));
+        for (id, outcome, reason) in failed {
+            self.completer.fail(id, outcome, reason);
+        }
         SentBatch {
             messages,
             failed_keys,
