@@ -396,7 +396,7 @@ impl RouteCore {
             self.resume(now);
         }
         self.epoch = epoch;
-        self.evidence = RouteEvidence::default();
+        self.reset_evidence();
         self.phase = Phase::Running;
         if !self.settings.forwards {
             // To keep the order, the new sink waits for the outcomes of the old one.

@@ -157,7 +157,7 @@ impl RouteCore {
         self.clock.sink_active(now);
         let entry = &mut self.entries[id.index];
         if entry.order.previous.is_some() && classify(&outcome) == OutcomeClass::Delivered {
-            entry.accepted = Some(outcome);
+            (entry.accepted, entry.order.deferred_at) = (Some(outcome), Some(now));
             self.has_deferred = true;
             return;
         }
@@ -184,20 +184,10 @@ impl RouteCore {
             return;
         };
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
-        let entry = &mut self.entries[index];
-        if let Some(breaker) = &mut self.breaker {
-            match class {
-                // One bad message must not keep the breaker open.
-                OutcomeClass::Uncertain if entry.has_failed_uncertainly => {}
-                OutcomeClass::Unavailable
-                | OutcomeClass::Indeterminate
-                | OutcomeClass::Uncertain => breaker.record(true, now),
-                OutcomeClass::Delivered
-                | OutcomeClass::Removed
-                | OutcomeClass::NoSubscriber
-                | OutcomeClass::Rejected(_) => breaker.record(false, now),
-            }
+        if self.breaker.is_some() {
+            self.record_in_breaker(index, class, now);
         }
+        let entry = &mut self.entries[index];
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
         self.attempt_time.record(took);
         entry.attempts += u32::from(!matches!(
@@ -235,6 +225,23 @@ impl RouteCore {
         }
         if !self.keys.states.is_empty() {
             self.refresh_key(key, now);
+        }
+    }
+
+    fn record_in_breaker(&mut self, index: usize, class: OutcomeClass, now: Instant) {
+        let failed = match class {
+            // One bad message must not keep the breaker open.
+            OutcomeClass::Uncertain if self.is_lone_failure(index) => return,
+            OutcomeClass::Unavailable | OutcomeClass::Indeterminate | OutcomeClass::Uncertain => {
+                true
+            }
+            OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::NoSubscriber
+            | OutcomeClass::Rejected(_) => false,
+        };
+        if let Some(breaker) = &mut self.breaker {
+            breaker.record(failed, now);
         }
     }
 

@@ -32,11 +32,11 @@ const NEWEST_EVERY: u32 = 4;
 const EVIDENCE_LASTS: Duration = Duration::from_secs(10);
 /// How long a key must fail while others succeed before it is at fault.
 const KEY_FAULT_AFTER: Duration = Duration::from_secs(600);
-/// Once a key has failed this long while others succeeded, its time keeps counting until another key
-/// fails. The other keys may have stopped only because this one has filled the route.
-const ISOLATED_AFTER: Duration = Duration::from_secs(5);
-/// The most that the time between two failures counts against a key.
-const MAX_INTERVAL: Duration = Duration::from_secs(60);
+/// A key that has filled the route keeps others from succeeding. Its time then counts until another
+/// key fails, if others have succeeded between this many of its failures.
+const ISOLATED_AFTER: u32 = 3;
+/// The most time that one success of another key counts against a key.
+const MAX_INTERVAL: Duration = Duration::from_secs(120);
 /// The mean time between retries while nothing succeeds, however many keys are waiting.
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The most keys that are remembered as being at fault.
@@ -74,11 +74,13 @@ impl RouteEvidence {
 #[derive(Debug)]
 pub(super) struct KeyEvidence {
     since: Instant,
-    failed_at: Instant,
-    /// The route's number of deliveries at `failed_at`.
+    /// The route's number of deliveries at the key's last failure.
     deliveries: u64,
     /// How long the key has failed while other keys succeeded.
     isolated_for: Duration,
+    counted_until: Instant,
+    /// The failures that came after a success of another key.
+    isolated_failures: u32,
     probes: u32,
     /// The sequence number of the last probe that was chosen in order.
     probed: u64,
@@ -109,6 +111,26 @@ impl RouteCore {
         }
     }
 
+    /// Forgets all evidence, because the destination may have changed.
+    pub(super) fn reset_evidence(&mut self) {
+        self.evidence = RouteEvidence::default();
+        for state in self.keys.states.values_mut() {
+            state.evidence = None;
+        }
+    }
+
+    /// Returns whether another uncertain failure of a message says nothing about the destination,
+    /// because other messages have succeeded or have yet to be tried.
+    pub(super) fn is_lone_failure(&self, index: usize) -> bool {
+        let (entry, states) = (&self.entries[index], &self.keys.states);
+        let wait = states.get(&entry.key).and_then(|state| state.wait.as_ref());
+        let is_untried = |(_, key): &(u64, u64)| states.get(key).is_some_and(|s| s.wait.is_none());
+        entry.has_failed_uncertainly
+            && (wait.is_some_and(|wait| self.evidence.singles_out(wait))
+                || !self.ready.is_empty()
+                || self.keys.runnable.iter().any(is_untried))
+    }
+
     /// Records an uncertain failure. If it shows that the message or its key is at fault, returns the
     /// reason for the dead letter.
     pub(super) fn find_fault(
@@ -136,31 +158,39 @@ impl RouteCore {
         Some(format!("{reason} (a later message of the topic was accepted)").into())
     }
 
-    /// Counts the time since a key's previous failure against it if other keys have succeeded.
+    /// Counts the time for which a key has failed while other keys succeeded.
     fn is_key_at_fault(&mut self, key: u64, now: Instant) -> bool {
         let (deliveries, is_spreading) = (self.evidence.deliveries, self.evidence.is_spreading);
-        let isolated_after = match self.cannot_skip() {
-            true => Duration::ZERO,
-            false => ISOLATED_AFTER,
+        let state = self.keys.states.get(&key);
+        let isolated_after = if self.cannot_skip() {
+            // After an outage, the spool's reader can get this far within a few retries.
+            1
+        } else if self.is_full() || state.is_some_and(|state| !self.may_spool_key(state)) {
+            ISOLATED_AFTER
+        } else {
+            u32::MAX
         };
         let state = self.key_state(key);
         let Some(evidence) = &mut state.evidence else {
             state.evidence = Some(KeyEvidence {
                 since: now,
-                failed_at: now,
+                counted_until: now,
                 deliveries,
                 isolated_for: Duration::ZERO,
+                isolated_failures: 0,
                 probes: 0,
                 probed: 0,
             });
             self.evidence.is_spreading = true;
             return false;
         };
-        let interval = now - std::mem::replace(&mut evidence.failed_at, now);
-        let others_succeeded = std::mem::replace(&mut evidence.deliveries, deliveries) < deliveries;
-        if others_succeeded || (evidence.isolated_for > isolated_after && !is_spreading) {
-            evidence.isolated_for += interval.min(MAX_INTERVAL);
+        if std::mem::replace(&mut evidence.deliveries, deliveries) < deliveries {
+            evidence.isolated_failures = evidence.isolated_failures.saturating_add(1);
+        } else if evidence.isolated_failures < isolated_after || is_spreading {
+            return false;
         }
+        let interval = now - std::mem::replace(&mut evidence.counted_until, now);
+        evidence.isolated_for += interval.min(MAX_INTERVAL);
         if evidence.isolated_for < KEY_FAULT_AFTER {
             return false;
         }

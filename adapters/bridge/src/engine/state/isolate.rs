@@ -170,7 +170,7 @@ impl RouteCore {
                 let can_unload = |index: &usize| {
                     let entry = &self.entries[*index];
                     entry.row == Row::Written
-                        && entry.accepted.is_none()
+                        && !entry.has_overtaken
                         && state.probe != Some(entry.seq)
                 };
                 unloaded.extend(state.queue.indices().skip(1).filter(can_unload));
@@ -199,7 +199,7 @@ impl RouteCore {
     }
 
     /// Returns whether the next message of a source or of the spool does not fit into memory.
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         let next_in_backlog = self.blocked.front();
         let next_in_backlog = next_in_backlog.and_then(|id| self.sources[*id].backlog.front());
         let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());

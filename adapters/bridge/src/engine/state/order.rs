@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{RouteCore, State};
+use super::RouteCore;
 use crate::engine::settings::Ordering;
 use crate::message_id::MessageId;
 use crate::outcome::Outcome;
@@ -29,6 +29,7 @@ const DEFER_FOR: Duration = Duration::from_secs(1);
 pub(super) struct SendOrder {
     pub(super) previous: Option<usize>,
     pub(super) next: Option<usize>,
+    pub(super) deferred_at: Option<Instant>,
     is_linked: bool,
 }
 
@@ -59,6 +60,7 @@ impl RouteCore {
         entry.order = SendOrder {
             previous,
             next: None,
+            deferred_at: None,
             is_linked: true,
         };
         if let Some(previous) = previous {
@@ -94,24 +96,29 @@ impl RouteCore {
         }
     }
 
-    /// Stops deferring confirmations for the messages that have been in flight for long.
+    /// Handles the confirmations that have been deferred for too long.
     pub(super) fn end_deferrals(&mut self, now: Instant) {
         if !std::mem::take(&mut self.has_deferred) {
             return;
         }
-        let slow = self.select(|entry| {
-            entry.order.next.is_some()
-                && entry.accepted.is_none()
-                && entry.sent_at.is_some_and(|at| at + DEFER_FOR <= now)
-        });
-        for index in slow {
-            let next = self.entries[index].order.next;
-            self.unlink(index);
-            self.complete_deferred(next, now);
+        for mut index in self.select(|entry| entry.order.deferred_at.is_some()) {
+            let entry = self.entries.get(index);
+            match entry.and_then(|entry| entry.order.deferred_at) {
+                Some(at) if at + DEFER_FOR <= now => {}
+                Some(_) => {
+                    self.has_deferred = true;
+                    continue;
+                }
+                None => continue,
+            }
+            while let Some(previous) = self.entries[index].order.previous {
+                match self.entries[previous].accepted {
+                    Some(_) => index = previous,
+                    None => self.unlink(previous),
+                }
+            }
+            self.complete_deferred(Some(index), now);
         }
-        let mut entries = self.entries.iter().map(|(_, entry)| entry);
-        self.has_deferred =
-            entries.any(|entry| entry.accepted.is_some() && entry.state != State::Queued);
     }
 
     /// Finishes a message that the destination has accepted, unless it may have to be sent again.
@@ -129,7 +136,8 @@ impl RouteCore {
         let Some(state) = self.keys.states.get_mut(&key) else {
             return;
         };
-        if let Some(overtaken) = state.overtaken.take() {
+        let overtaken = state.overtaken.take();
+        if let Some(overtaken) = overtaken {
             for later in state.queue.range(seq..=overtaken.seq) {
                 let later = &mut self.entries[later];
                 if later.accepted.take().is_none() {
@@ -146,7 +154,7 @@ impl RouteCore {
         let first = state.queue.front().map(|(_, first)| &self.entries[first]);
         let is_evidence = first.is_some_and(|first| first.has_failed_uncertainly);
         let has_overtaken = state.first_seq().is_some_and(|first| first < seq);
-        if has_overtaken && (may_resend || is_evidence) {
+        if has_overtaken && (may_resend || is_evidence || overtaken.is_some()) {
             state.overtaken = Some(Overtaking { seq, at: now });
         }
         if has_overtaken && may_resend {

@@ -187,7 +187,8 @@ async fn bad_message_does_not_keep_the_breaker_open() {
         });
     });
     flow.publish("bad", [1]);
-    flow.run(SECOND * 5, failing(|number| number == 1)).await;
+    flow.run(SECOND * 10, failing(|number| number == 1)).await;
+    assert!(flow.requests <= 10);
     flow.publish("a", 2..=4);
     flow.run(SECOND * 5, failing(|number| number == 1)).await;
     assert_eq!(flow.arrived, [2, 3, 4]);
@@ -200,7 +201,7 @@ async fn key_is_at_fault_after_ten_minutes_in_which_others_succeeded() {
     // Neither an outage nor the success that ends it counts.
     flow.run(MINUTE * 12, failing(|_| true)).await;
     for minute in 0..13 {
-        assert!(minute > 9 || flow.dead().is_empty(), "minute {minute}");
+        assert!(minute > 8 || flow.dead().is_empty(), "minute {minute}");
         flow.publish("other", [100 + minute]);
         flow.run(MINUTE, failing(|number| number < 100)).await;
     }
@@ -217,16 +218,19 @@ async fn key_is_at_fault_after_ten_minutes_in_which_others_succeeded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_is_not_at_fault_once_the_others_fail_too() {
-    let mut flow = Flow::new(10, |_| {});
-    flow.publish("first", [1]);
-    for number in 100..110 {
-        flow.publish("other", [number]);
-        flow.run(SECOND * 5, failing(|number| number == 1)).await;
+async fn key_is_not_at_fault_once_the_others_are_silent_or_fail_too() {
+    for (backlog, others) in [(1, None), (90, Some(200))] {
+        let mut flow = Flow::new(10, |_| {});
+        flow.publish("first", [0]);
+        for number in 100..110 {
+            flow.publish("other", [number]);
+            flow.run(SECOND * 5, failing(|number| number == 0)).await;
+        }
+        flow.publish("other", others);
+        flow.publish("first", 1..=backlog);
+        flow.run(MINUTE * 30, failing(|_| true)).await;
+        assert_eq!(flow.dead(), [0; 0]);
     }
-    flow.publish("other", [2]);
-    flow.run(MINUTE * 30, failing(|_| true)).await;
-    assert_eq!(flow.dead(), [0; 0]);
 }
 
 #[tokio::test(start_paused = true)]
