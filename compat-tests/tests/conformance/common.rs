@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_mqtt::codec::{
-    QoS, ReasonCode, SubscribeOptions, SubscribeProperties, SubscriptionId, Version,
-};
+use weida_mqtt::codec::{QoS, ReasonCode, Version};
 
 use crate::client::{Client, message};
 use crate::harness::{TestCase, publish, publish_with, receive, receive_until_end};
@@ -105,18 +103,11 @@ pub(crate) async fn zero_length_client_id(case: &TestCase<'_>) {
     }
 }
 
-/// The client receives one copy at the highest granted QoS, with both subscription IDs in 5.0.
+/// A client without subscription identifiers receives one copy, at the highest granted QoS.
 pub(crate) async fn overlapping_subscriptions(case: &TestCase<'_>) {
     let mut reader = case.client("reader").await;
-    for (id, filter, qos) in [(1, "#", QoS::ExactlyOnce), (2, "+", QoS::AtLeastOnce)] {
-        let mut properties = SubscribeProperties::default();
-        if case.version == Version::V5 {
-            properties.subscription_id = SubscriptionId::new(id);
-        }
-        let options = SubscribeOptions::new(qos);
-        reader
-            .subscribe_with(&case.topic(filter), options, properties)
-            .await;
+    for (filter, qos) in [("#", QoS::ExactlyOnce), ("+", QoS::AtLeastOnce)] {
+        reader.subscribe(&case.topic(filter), qos).await;
     }
     let mut writer = case.client("writer").await;
     publish(&mut writer, &case.topic("a"), "once", QoS::ExactlyOnce).await;
@@ -126,20 +117,6 @@ pub(crate) async fn overlapping_subscriptions(case: &TestCase<'_>) {
         (received.qos, &received.payload[..]),
         (QoS::ExactlyOnce, &b"once"[..])
     );
-    let mut ids: Vec<u32> = received
-        .properties
-        .subscription_ids
-        .as_slice()
-        .iter()
-        .map(|id| id.get())
-        .collect();
-    ids.sort_unstable();
-    let expected: &[u32] = if case.version == Version::V5 {
-        &[1, 2]
-    } else {
-        &[]
-    };
-    assert_eq!(ids, expected);
     assert!(
         receive_until_end(&mut reader).await.is_empty(),
         "no second copy"

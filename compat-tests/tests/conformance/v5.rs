@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use weida_mqtt::codec::{
-    Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties,
-    SubscriptionId, TopicName, Utf8Bytes,
+    Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, TopicName,
+    Utf8Bytes,
 };
 
 use crate::client::{message, user_properties};
@@ -144,28 +144,17 @@ pub(crate) async fn retain_handling(case: &TestCase<'_>) {
     }
 }
 
-/// Overlapping filters yield one copy with both identifiers. A single match yields only its own.
+/// Overlapping filters yield one copy for each identifier. A single match yields only its own.
 pub(crate) async fn subscription_identifiers(case: &TestCase<'_>) {
     let mut reader = case.client("reader").await;
     for (id, filter) in [(456_789, "a"), (2, "#")] {
-        let properties = SubscribeProperties {
-            subscription_id: SubscriptionId::new(id),
-            ..SubscribeProperties::default()
-        };
-        let options = SubscribeOptions::new(QoS::ExactlyOnce);
-        reader
-            .subscribe_with(&case.topic(filter), options, properties)
-            .await;
+        reader.subscribe_with_id(&case.topic(filter), id).await;
     }
     let mut writer = case.client("writer").await;
-    for (topic, expected) in [("a", &[2, 456_789][..]), ("b", &[2])] {
+    for (topic, expected) in [("a", &[[2], [456_789]][..]), ("b", &[[2]])] {
         publish(&mut writer, &case.topic(topic), topic, QoS::AtLeastOnce).await;
-        let received = receive(&mut reader).await;
-        assert_eq!(&received.payload[..], topic.as_bytes());
-        let ids = received.properties.subscription_ids.as_slice().iter();
-        let mut ids: Vec<u32> = ids.map(|id| id.get()).collect();
-        ids.sort_unstable();
-        assert_eq!(ids, expected);
+        let copies = reader.copies(expected.len(), topic.as_bytes()).await;
+        assert_eq!(copies, expected);
     }
 }
 

@@ -60,6 +60,8 @@ const SHARE_PREFIX: &[u8] = b"$share/";
 /// Maximum number of subscription identifiers in one copy. They are not charged to the memory
 /// budget, and a client can make thousands of its filters match one topic.
 const MAX_SUBSCRIPTION_IDS: usize = 128;
+/// Maximum number of copies of one message for one session. The last serves all further matches.
+const MAX_COPIES_PER_SESSION: usize = 128;
 
 /// One session's subscription to one filter.
 #[derive(Debug, Clone)]
@@ -158,8 +160,7 @@ pub(crate) struct TooManySubscriptions;
 /// The result of a fan-out.
 #[derive(Debug, Default)]
 pub(crate) struct FanOutResult {
-    /// Number of matching sessions and shared subscriptions, including those that dropped their
-    /// copy.
+    /// Number of copies for sessions and shared subscriptions, including dropped ones.
     pub(crate) matched: usize,
     /// Copies that a full queue dropped.
     pub(crate) dropped: usize,
@@ -365,7 +366,8 @@ impl Router {
         self.remote().is_some_and(RemoteGroup::has_subscribers)
     }
 
-    /// Queues one copy for each matching session and each matching shared subscription.
+    /// Queues one copy for each matching session and each matching shared subscription. If one of
+    /// a session's matching subscriptions has an identifier, each of them gets its own copy.
     ///
     /// `make_message` is called at most once, and only if there is a match.
     pub(crate) fn publish(
@@ -408,7 +410,6 @@ impl Router {
             }
             return fan_out.result;
         }
-        // Overlapping filters: one copy per session, at the highest QoS, with every identifier.
         let tables = std::iter::once(first_table).chain(other_tables);
         let mut hits: Vec<(u64, &Subscription)> = tables
             .flat_map(|table| table.iter().map(|(n, s)| (*n, s)))
@@ -418,7 +419,15 @@ impl Router {
         for session_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
             group.clear();
             group.extend(session_hits.iter().map(|(_, subscription)| *subscription));
-            fan_out.deliver(&group);
+            // MQTT also allows one copy with all identifiers, but clients such as Node-RED ignore
+            // it. [MQTT5 3.3.4]
+            let separate = match group.iter().any(|subscription| subscription.id.is_some()) {
+                true => group.len().min(MAX_COPIES_PER_SESSION - 1),
+                false => 0,
+            };
+            let (separate, merged) = group.split_at(separate);
+            separate.chunks(1).for_each(|one| fan_out.deliver(one));
+            fan_out.deliver(merged);
         }
         fan_out.result
     }

@@ -81,6 +81,8 @@ pub(crate) struct FanOutTracker<'a> {
     /// Sessions that still hold a copy from an earlier attempt.
     skipped: Vec<u64>,
     outcomes: Cell<QueueOutcomes>,
+    /// The recipient of the latest QoS 1 or 2 copy that was queued.
+    pub(crate) last_queued: Cell<Option<Recipient>>,
 }
 
 impl<'a> FanOutTracker<'a> {
@@ -92,6 +94,7 @@ impl<'a> FanOutTracker<'a> {
             settlement: OnceCell::new(),
             skipped: Vec::new(),
             outcomes: Cell::default(),
+            last_queued: Cell::default(),
         }
     }
 

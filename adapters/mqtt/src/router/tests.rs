@@ -127,21 +127,64 @@ fn received(session: &Session) -> Vec<(QoS, Vec<u32>, bool)> {
         .collect()
 }
 
+/// With identifiers, the expected copies are those of Mosquitto 2.0.
 #[test]
-fn overlapping_filters_give_one_copy_with_all_identifiers() {
-    let router = router();
-    let (a, b) = (session("a"), session("b"));
-    subscribe(&router, &a, "x/#", QoS::AtMostOnce, Some(1));
-    subscribe(&router, &a, "x/+", QoS::AtLeastOnce, Some(2));
-    subscribe(&router, &a, "x/y", QoS::AtMostOnce, None);
-    subscribe(&router, &b, "x/y", QoS::AtLeastOnce, None);
-    assert_eq!(publish(&router, "x/y", QoS::AtLeastOnce, None).matched, 2);
-    assert_eq!(received(&a), [(QoS::AtLeastOnce, vec![1, 2], false)]);
-    assert_eq!(received(&b), [(QoS::AtLeastOnce, vec![], false)]);
+fn overlapping_filters_give_a_copy_each_only_with_identifiers() {
+    use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
+    for ids in [
+        [Some(1), Some(2), Some(3)],
+        [Some(5), Some(5), Some(5)],
+        [None, Some(1), None],
+        [None, None, None],
+    ] {
+        let (router, a) = (router(), session("a"));
+        let subscriptions = [
+            ("x/#", AtMostOnce),
+            ("x/+", AtLeastOnce),
+            ("x/y", ExactlyOnce),
+        ];
+        let mut expected = Vec::new();
+        for ((filter, qos), id) in subscriptions.into_iter().zip(ids) {
+            let options = SubscribeOptions {
+                retain_as_published: qos == AtLeastOnce,
+                ..SubscribeOptions::new(qos)
+            };
+            subscribe_with(&router, &a, filter, options, id);
+            expected.push((qos, Vec::from_iter(id), options.retain_as_published));
+        }
+        if ids == [None; 3] {
+            expected = vec![(ExactlyOnce, vec![], true)];
+        }
+        publish(&router, "x/y", ExactlyOnce, None);
+        let mut copies = received(&a);
+        copies.sort();
+        assert_eq!(copies, expected);
+    }
 }
 
 #[test]
-fn identifiers_of_a_copy_are_bounded() {
+fn routed_message_is_queued_for_all_subscriptions_of_a_session_or_none() {
+    let (router, a, waker) = (router(), session("a"), Arc::default());
+    for (id, filter) in [(1, "x/#"), (2, "x/+"), (3, "x/y")] {
+        subscribe(&router, &a, filter, QoS::AtLeastOnce, Some(id));
+    }
+    a.stall();
+    let limit = QueueLimits::default().messages;
+    assert_ne!(limit % 3, 0);
+    for number in 0..limit {
+        let tracker = FanOutTracker::new(&waker, true, true);
+        let context = PublishContext {
+            tracker: Some(&tracker),
+            ..PublishContext::default()
+        };
+        router.publish(b"x/y", context, || test_message("x/y"));
+        let full = if number * 3 < limit { 0 } else { 3 };
+        assert_eq!(tracker.finish().0.full, full, "message {number}");
+    }
+}
+
+#[test]
+fn copies_and_identifiers_are_bounded() {
     let (router, a) = (router(), session("a"));
     for id in 1..=256 {
         let level = |bit: u32| if (id >> bit) & 1 == 0 { "x" } else { "+" };
@@ -149,7 +192,9 @@ fn identifiers_of_a_copy_are_bounded() {
         subscribe(&router, &a, &filter, QoS::AtMostOnce, Some(id));
     }
     publish(&router, "x/x/x/x/x/x/x/x", QoS::AtMostOnce, None);
-    assert_eq!(received(&a)[0].1.len(), MAX_SUBSCRIPTION_IDS);
+    let copies = received(&a);
+    assert_eq!(copies.len(), MAX_COPIES_PER_SESSION);
+    assert_eq!(copies.last().unwrap().1.len(), MAX_SUBSCRIPTION_IDS);
 }
 
 #[test]

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use crate::common::client::{message, user_properties};
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
+use crate::common::{
+    Client, ConnectOptions, Disk, TestServer, config, eventually, persistent_config,
+    persistent_options,
+};
 use bytes::Bytes;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Packet, PublishProperties, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
-    SubscriptionId, TopicFilter, Utf8Bytes,
+    TopicFilter, Utf8Bytes,
 };
 use weida_mqtt::metrics::{CloseCause, PublishResult};
 
@@ -126,36 +129,33 @@ async fn delivered_message_does_not_identify_its_publisher() {
 }
 
 #[tokio::test]
-async fn overlapping_subscriptions_give_one_copy() {
-    let server = TestServer::local().await;
-    let mut a = server.client("a").await;
-    for (filter, id, qos) in [("x/#", 7, QoS::AtMostOnce), ("x/y", 9, QoS::AtLeastOnce)] {
-        let subscription_id = SubscriptionId::new(id);
-        let properties = SubscribeProperties {
-            subscription_id,
-            ..SubscribeProperties::default()
-        };
-        a.subscribe_with(filter, SubscribeOptions::new(qos), properties)
-            .await;
+async fn each_subscription_with_an_identifier_gets_its_own_copy() {
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(persistent_config(), &disk).await;
+    let mut writer = server.client("writer").await;
+    writer.retain("x/y", b"retained").await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    for (id, filter) in [(7, "x/#"), (9, "x/y")] {
+        reader.subscribe_with_id(filter, id).await;
+        assert_eq!(reader.copies(1, b"retained").await, [[id]]);
     }
-    let mut b = server.client("b").await;
-    b.publish("x/y", b"1", QoS::AtLeastOnce).await;
-    b.publish("x/z", b"2", QoS::AtLeastOnce).await;
-    let both = a.next_message().await;
-    let mut ids: Vec<u32> = both
-        .properties
-        .subscription_ids
-        .as_slice()
-        .iter()
-        .map(|id| id.get())
-        .collect();
-    ids.sort_unstable();
-    assert_eq!((ids, both.qos), (vec![7, 9], QoS::AtLeastOnce));
-    assert_eq!(
-        &a.next_message().await.payload[..],
-        b"2",
-        "no second copy of the first"
-    );
+    writer.publish_acked("x/y", b"live").await;
+    assert_eq!(reader.copies(2, b"live").await, [[7], [9]]);
+    for restarts in [false, true] {
+        reader.ping().await;
+        drop(reader);
+        server.wait_offline(1).await;
+        writer.publish_acked("x/y", b"queued").await;
+        if restarts {
+            server.kill().await;
+            server = TestServer::with_disk(persistent_config(), &disk).await;
+        }
+        reader = Client::connect(server.addr, persistent_options("r")).await;
+        assert_eq!(reader.copies(2, b"queued").await, [[7], [9]]);
+    }
+    server.client("new").await.publish_acked("x/y", b"").await;
+    assert_eq!(reader.copies(2, b"").await, [[7], [9]]);
+    reader.ping().await;
 }
 
 #[tokio::test]

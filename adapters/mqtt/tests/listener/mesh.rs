@@ -78,6 +78,18 @@ async fn retained_on(cluster: &TestCluster, shard: usize) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
+async fn subscriptions_with_identifiers_get_a_copy_each_from_another_shard() {
+    let cluster = start(2).await;
+    let mut reader = persistent_client(&cluster, 1).await;
+    reader.subscribe_with_id("a/#", 1).await;
+    reader.subscribe_with_id("a/b", 2).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publisher.publish_acked("a/b", b"x").await;
+    assert_eq!(reader.copies(2, b"x").await, [[1], [2]]);
+    reader.ping().await;
+}
+
+#[tokio::test]
 async fn message_reaches_each_matching_session_once_with_its_properties() {
     let cluster = start(4).await;
     let mut subscribers = Vec::new();

@@ -36,6 +36,9 @@ impl OutboundQueue {
         let backpressure = tracker.backpressure || (!qos0 && self.limits.full == QueueFull::Block);
         let congested = !self.has_room(copy.qos, cost);
         let delays = congested && backpressure && self.is_responsive();
+        // The route does not retry a message that is queued for one of the session's subscriptions,
+        // so the copies for the others must fit too.
+        let follows_copy = tracker.last_queued.get() == Some(recipient);
         let payload_reservation = loop {
             // A copy that delays its route may exceed the queue limits, because the route's
             // in-flight limit bounds the number of such copies.
@@ -44,8 +47,8 @@ impl OutboundQueue {
                 may_exceed_limits || !congested || self.fits_qos0(cost)
             } else {
                 self.blocked.is_empty()
-                    && !self.exceeds_store_quota(cost)
-                    && (may_exceed_limits || self.fits(cost))
+                    && (follows_copy || !self.exceeds_store_quota(cost))
+                    && (follows_copy || may_exceed_limits || self.fits(cost))
             };
             if admitted
                 && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
@@ -90,6 +93,7 @@ impl OutboundQueue {
             self.qos0.push_back(copy);
             JournalToken::COMMITTED
         } else {
+            tracker.last_queued.set(Some(recipient));
             self.append(copy)
         };
         self.pushed(

@@ -276,6 +276,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.suback().await.codes[0]
     }
 
+    /// Subscribes at QoS 1 with a Subscription Identifier.
+    pub(crate) async fn subscribe_with_id(&mut self, filter: &str, id: u32) {
+        let properties = SubscribeProperties {
+            subscription_id: weida_mqtt::codec::SubscriptionId::new(id),
+            ..SubscribeProperties::default()
+        };
+        let options = SubscribeOptions::new(QoS::AtLeastOnce);
+        self.subscribe_with(filter, options, properties).await;
+    }
+
+    /// Acknowledges `count` copies of `payload`, and returns their Subscription Identifiers, sorted.
+    pub(crate) async fn copies(&mut self, count: usize, payload: &[u8]) -> Vec<Vec<u32>> {
+        let mut copies: Vec<Vec<u32>> = Vec::new();
+        for _ in 0..count {
+            let copy = self.next_message().await;
+            assert_eq!(copy.payload, payload);
+            self.acknowledge(&copy).await;
+            let ids = copy.properties.subscription_ids.as_slice().iter();
+            copies.push(ids.map(|id| id.get()).collect());
+        }
+        copies.sort();
+        copies
+    }
+
     pub(crate) async fn suback(&mut self) -> Suback {
         match self.next().await {
             Some(Packet::Suback(suback)) => suback,
