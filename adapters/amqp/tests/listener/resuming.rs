@@ -244,27 +244,28 @@ async fn disabling_durable_links_releases_their_messages() {
     harness.stop().await;
 }
 
-/// If the store rejects a message, its link is detached and the route keeps the message.
+/// The route keeps a message that the store has no room for, until the client settles it.
 #[tokio::test]
-async fn full_store_detaches_the_link() {
+async fn full_store_does_not_stop_the_link() {
     let store = Arc::new(MemoryStore::new(1000, 4096));
     let (harness, out) = start_listener(&store).await;
-    let mut client = Client::connect(harness.addr).await;
-    client.attach(durable_attach("l", None)).await.unwrap();
-    client.grant_credit(0, 10).await;
     let large = "x".repeat(8000);
-    let settled = out.push(envelope(&large));
-    let detached = client
-        .wait(|frame| matches!(frame, Performative::Detach(_)))
-        .await;
-    let Some((Performative::Detach(detach), _)) = detached else {
-        panic!("expected detach");
-    };
-    assert!(detach.error.unwrap().is(Condition::ResourceLimitExceeded));
-    assert_eq!(
-        timeout(TIMEOUT, settled).await.unwrap(),
-        Outcome::Unavailable
-    );
+    for is_settled in [true, false] {
+        let mut client = Client::connect(harness.addr).await;
+        client.attach(durable_attach("l", None)).await.unwrap();
+        client.grant_credit(0, 10).await;
+        let settled = out.push(envelope(&large));
+        let (id, message) = client.receive().await;
+        assert_eq!(payload(&message), large.as_bytes());
+        if is_settled {
+            client.settle(id, DeliveryState::Accepted).await;
+            assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
+        } else {
+            drop(client);
+            let outcome = timeout(TIMEOUT, settled).await.unwrap();
+            assert_eq!(outcome, Outcome::Indeterminate);
+        }
+    }
     harness.stop().await;
 }
 

@@ -37,7 +37,7 @@ pub(super) struct DurableLink {
 
 /// The next transfer on a durable link.
 pub(super) enum ReadyTransfer {
-    /// A stored message.
+    /// A stored message, or one that a full store had no room for.
     Message(Box<UnsettledDelivery>, DeliveryTag),
     /// A delivery that the client completed before it reconnected. Settling it lets the client
     /// forget it.

@@ -278,7 +278,9 @@ impl OutgoingLinks {
         let keys = Vec::from_iter(keys.map(|(key, _)| *key));
         for key in keys {
             let entry = self.remove_in_flight(key);
-            if let Some((source, delivery)) = entry.filter(|_| !is_retained) {
+            if let Some((source, delivery)) = entry
+                && !(is_retained && delivery.is_stored())
+            {
                 source.on_settled(delivery, disposition, self.client);
             }
         }
@@ -288,7 +290,7 @@ impl OutgoingLinks {
                 for ready in std::mem::take(&mut durable.ready) {
                     self.stored_bytes -= ready.bytes();
                     if let ReadyTransfer::Message(delivery, _) = ready
-                        && is_closed
+                        && (is_closed || !delivery.is_stored())
                     {
                         let source = &durable.address;
                         source.on_settled(*delivery, &DeliveryResult::Unsent, self.client);

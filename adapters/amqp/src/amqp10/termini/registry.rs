@@ -261,7 +261,11 @@ impl TerminusRegistry {
             .storage
             .write(key.clone(), rows::encode_row(&key, &row))
             .await;
-        written.map_err(OpenError::Store)?;
+        match written {
+            // The link must be able to drain a full store. Only its stored expiry is out of date.
+            Err(error) if !is_new && error.kind() == "full" => {}
+            written => written.map_err(OpenError::Store)?,
+        }
         lease.is_closed = false;
         let loaded = match is_new {
             true => Vec::new(),

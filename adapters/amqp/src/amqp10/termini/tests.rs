@@ -98,6 +98,23 @@ fn payloads<'a>(stored: impl IntoIterator<Item = &'a StoredMessage>) -> Vec<Byte
     payloads.collect()
 }
 
+#[tokio::test(start_paused = true)]
+async fn link_resumes_although_a_full_store_cannot_update_it() {
+    let store = Arc::new(MemoryStore::new(1000, 4096));
+    let harness = Harness::start(&store).await;
+    let (mut lease, _) = harness.open("l", None).await;
+    drop(lease.put(message("a")).1.await.unwrap());
+    drop(lease);
+    harness.shutdown().await;
+    let free = 4096 - store.stats().await.unwrap().bytes as usize;
+    let filled = store.put("z".into(), vec![0; free - 1].into()).await;
+    filled.unwrap().await.unwrap();
+    let harness = Harness::start(&store).await;
+    // The lifetime makes the row longer.
+    let (_lease, stored) = harness.open("l", Some(100_000)).await;
+    assert_eq!(payloads(&stored), ["a"]);
+}
+
 /// Settled messages never reappear. The others are restored in order, also after a restart.
 #[tokio::test(start_paused = true)]
 async fn resumed_link_gets_its_unsettled_messages() {

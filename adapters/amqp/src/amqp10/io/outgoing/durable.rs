@@ -49,6 +49,7 @@ impl OutgoingLinks {
         match connection.send_tagged(link, message, false, Some(tag.clone())) {
             Some(id) => {
                 shared.metrics.sent.inc();
+                self.stored_bytes -= delivery.bytes() - delivery.stored_bytes();
                 self.in_flight.insert((link, id), (address, delivery));
             }
             // The client has withdrawn its credit.
@@ -73,13 +74,10 @@ impl OutgoingLinks {
         {
             durable.writing -= 1;
             match result {
-                Ok(row) => {
-                    durable.address.mark_stored(&mut delivery, row);
-                    durable
-                        .ready
-                        .push_back(ReadyTransfer::Message(Box::new(delivery), tag));
-                    return None;
-                }
+                Ok(row) => durable.address.mark_stored(&mut delivery, row),
+                // The message may come from a spool that fills the store. Its route keeps it until
+                // the client settles it, as on a link that is not durable.
+                Err(error) if error.kind() == "full" => {}
                 Err(error) => {
                     self.stored_bytes -= delivery.bytes();
                     let address = &durable.address;
@@ -87,6 +85,9 @@ impl OutgoingLinks {
                     return Some(LocalUnsettled::store_error(&error));
                 }
             }
+            let transfer = ReadyTransfer::Message(Box::new(delivery), tag);
+            durable.ready.push_back(transfer);
+            return None;
         }
         self.stored_bytes -= delivery.bytes();
         let mut detached = self.detached.iter();
