@@ -69,7 +69,7 @@ pub(super) struct BrokerDriver<'a, S> {
     /// The latest time until which resent values wait for the broker's retained set.
     delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
-    deferred_acks: VecDeque<(Packet, JournalToken)>,
+    deferred_acks: VecDeque<(JournalToken, Packet)>,
     /// Wakes the task when a store commit completes.
     waiter: CommitWaiter,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -487,16 +487,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         if token == JournalToken::COMMITTED && self.deferred_acks.is_empty() {
             return self.send_control(&packet);
         }
-        self.deferred_acks.push_back((packet, token));
+        self.deferred_acks.push_back((token, packet));
         Ok(())
     }
 
     /// Sends the deferred acknowledgements whose store commits have completed.
     fn send_deferred_acks(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        while let Some(token) = self.deferred_acks.front().map(|(_, token)| *token)
-            && self.is_committed(token, cx)
-            && let Some((packet, _)) = self.deferred_acks.pop_front()
-        {
+        while let Some(packet) = self.waiter.next_committed(&mut self.deferred_acks, cx) {
             self.send_control(&packet)?;
         }
         Ok(())

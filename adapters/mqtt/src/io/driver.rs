@@ -497,10 +497,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     fn send_deferred_acks(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        while let Some((token, _)) = self.deferred_acks.front()
-            && self.waiter.poll(*token, cx).is_ready()
-            && let Some((_, packet)) = self.deferred_acks.pop_front()
-        {
+        while let Some(packet) = self.waiter.next_committed(&mut self.deferred_acks, cx) {
             self.send_control(&packet)?;
         }
         Ok(())

@@ -4,6 +4,7 @@
 //! packet that acknowledges the change waits for the token to commit. A [`Persister`] binds the
 //! journal to one session or shared subscription.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use weida_bridge::BoxFuture;
 use super::MessageCopy;
 use super::inbound_qos2::Qos2Identity;
 use crate::auth::ClientLogin;
-use crate::codec::{PacketId, QoS, TopicFilter, TopicName, Will};
+use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 use crate::router::{ContentLocation, ExchangeId, Message, Subscription};
 use crate::store::keys::{QueueId, StoredKey};
 
@@ -177,7 +178,8 @@ pub(crate) struct RetainedChange<'a> {
 pub(crate) enum StoreHealth {
     /// Writes succeed.
     Healthy,
-    /// The store is full. Deletions proceed and new rows wait.
+    /// The store is full. Deletions proceed and new rows wait. The session part of a token may
+    /// commit before its row is written.
     Full,
     /// All writes fail.
     Failing,
@@ -264,6 +266,33 @@ impl CommitWaiter {
         }
         self.journal
             .poll_committed(token, self.number, &mut self.registered, cx)
+    }
+
+    /// Removes the next packet whose token is committed.
+    ///
+    /// Packets keep their order, except while the store is full. Then the acknowledgements of the
+    /// peer's own messages do not hold up the packets that it needs in order to receive.
+    pub(crate) fn next_committed(
+        &mut self,
+        deferred: &mut VecDeque<(JournalToken, Packet)>,
+        cx: &mut Context<'_>,
+    ) -> Option<Packet> {
+        let mut index = 0;
+        if self.poll(deferred.front()?.0, cx).is_pending() {
+            if self.journal.health() != StoreHealth::Full {
+                return None;
+            }
+            index = deferred.iter().position(|(_, packet)| {
+                !matches!(
+                    packet,
+                    Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_)
+                )
+            })?;
+            if self.poll(deferred[index].0, cx).is_pending() {
+                return None;
+            }
+        }
+        deferred.remove(index).map(|(_, packet)| packet)
     }
 }
 

@@ -141,11 +141,9 @@ impl CommitTrackers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BatchFilter {
     All,
-    /// Deletions, and session, subscription and will rows.
+    /// Deletions, PUBREC markers, and session, subscription and will rows.
     Metadata,
-    /// Deletions, and session rows that a client waits for.
-    Sessions,
-    /// Deletions only.
+    /// Deletions only, which succeed even on a full disk.
     Deletions,
     /// No changes. The batch only probes the store.
     Probe,
@@ -309,7 +307,7 @@ impl PendingChanges {
         let changes = match filter {
             BatchFilter::All => std::mem::take(&mut self.collecting),
             BatchFilter::Probe => Changes::new(),
-            BatchFilter::Metadata | BatchFilter::Sessions | BatchFilter::Deletions => {
+            BatchFilter::Metadata | BatchFilter::Deletions => {
                 let select = |(row, entry): (&RowId, &PendingChange)| {
                     self.is_selected(filter, row, entry).then(|| row.clone())
                 };
@@ -336,17 +334,16 @@ impl PendingChanges {
             // A copy's old row must be deleted in the batch that writes its new row.
             Change::Finished(_, Some(to)) => !self.has_unwritten_row(*to),
             Change::Finished(_, None) => true,
-            Change::Received(_) => entry.disk == OnDisk::Yes,
+            Change::Received(_) => filter == BatchFilter::Metadata && entry.disk == OnDisk::Yes,
             // A will must be deleted in the batch that writes its published copies.
             Change::Delete => !is_table(Table::Will),
             Change::Queued(_) => false,
-            Change::Put(_) => match filter {
-                BatchFilter::Metadata => {
-                    is_table(Table::Session) || is_table(Table::Filter) || is_table(Table::Will)
-                }
-                BatchFilter::Sessions => is_table(Table::Session) && !entry.tokens.is_empty(),
-                BatchFilter::All | BatchFilter::Deletions | BatchFilter::Probe => false,
-            },
+            Change::Put(_) => {
+                filter == BatchFilter::Metadata
+                    && (is_table(Table::Session)
+                        || is_table(Table::Filter)
+                        || is_table(Table::Will))
+            }
         }
     }
 

@@ -21,6 +21,8 @@ pub(super) struct CommitTracker {
     open: BTreeSet<u64>,
     /// Wakers by position and waiter number.
     waiting: BTreeMap<(u64, u64), Waker>,
+    /// Whether all positions count as committed, although some are not done.
+    is_waived: bool,
 }
 
 impl CommitTracker {
@@ -33,7 +35,23 @@ impl CommitTracker {
 
     /// Returns the highest committed position.
     fn committed(&self) -> u64 {
-        self.open.first().map_or(self.last, |open| open - 1)
+        let first_open = self.open.first().filter(|_| !self.is_waived);
+        first_open.map_or(self.last, |open| open - 1)
+    }
+
+    /// Sets whether all positions count as committed.
+    pub(super) fn waive(&mut self, is_waived: bool, wakers: &mut PendingWakers) {
+        self.is_waived = is_waived;
+        if is_waived {
+            self.wake_all(wakers);
+        }
+    }
+
+    /// Collects all wakers. Those that still have to wait register again.
+    pub(super) fn wake_all(&mut self, wakers: &mut PendingWakers) {
+        wakers
+            .0
+            .extend(std::mem::take(&mut self.waiting).into_values());
     }
 
     /// Marks a position as done and collects the wakers that this unblocks.

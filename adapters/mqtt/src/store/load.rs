@@ -20,7 +20,7 @@ use super::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, ReceivedRow,
     SessionRow, WillRow, decode_row,
 };
-use super::writer::StoreWriter;
+use super::writer::{StoreWriter, is_out_of_space};
 use crate::codec::{Publish, QoS, SubscriptionId};
 use crate::router::{ContentLocation, ExchangeId, Message};
 use crate::session::{BacklogEntry, ContentRef, Journal, MessageCopy, StoredCopy, StoredPacketId};
@@ -372,7 +372,11 @@ impl StoreScanner<'_> {
         if self.batch.is_empty() {
             return Ok(());
         }
-        self.store.batch(self.batch).await?.await
+        match async { self.store.batch(self.batch).await?.await }.await {
+            // The sessions must drain first. A later start cleans up.
+            Err(error) if is_out_of_space(&error) => Ok(()),
+            written => written,
+        }
     }
 }
 

@@ -5,7 +5,8 @@
 //!
 //! A failing store is probed with empty batches until it recovers, so that changes can still cancel
 //! out in the meantime. A full store first gets the deletions and the rows that clients need in
-//! order to connect and drain their queues.
+//! order to connect and drain their queues. If it refuses those rows too, clients no longer wait for
+//! them. Publishers always wait for their messages.
 
 mod journal;
 
@@ -47,6 +48,11 @@ const FULL_RETRY_INTERVAL: u32 = 10;
 /// Minimum and maximum heartbeat interval.
 const HEARTBEAT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
+/// The values of [`StoreWriter::health`].
+const HEALTHY: u8 = 0;
+const FULL: u8 = 1;
+const FAILING: u8 = 2;
+
 /// Batches session changes and writes them to the store.
 #[derive(Debug)]
 pub(crate) struct StoreWriter {
@@ -58,7 +64,6 @@ pub(crate) struct StoreWriter {
     clock: StoreClock,
     /// Key of the heartbeat row.
     heartbeat_key: Bytes,
-    /// 0: healthy, 1: full, 2: failing.
     health: AtomicU8,
     metrics: Option<StoreMetrics>,
 }
@@ -98,7 +103,7 @@ impl StoreWriter {
             work: Notify::new(),
             clock,
             heartbeat_key: keys::listeners_heartbeat(),
-            health: AtomicU8::new(0),
+            health: AtomicU8::new(HEALTHY),
             metrics: None,
         }
     }
@@ -198,8 +203,11 @@ impl StoreWriter {
                     }
                 }
             }
-            if let Err(error) = self.write(BatchFilter::All, &mut bodies).await {
-                self.recover(error, &mut bodies).await?;
+            if let Err(error) = self.write(BatchFilter::All, &mut bodies).await
+                && !self.recover(error, &mut bodies, &stop).await?
+            {
+                warn!("stopping without the session changes that the full store has no room for");
+                return Ok(());
             }
         }
     }
@@ -210,12 +218,14 @@ impl StoreWriter {
         (state.due, state.written_at + state.heartbeat_interval)
     }
 
-    /// Retries until all pending changes are written.
+    /// Retries until all pending changes are written. Returns `false` if the store is still full
+    /// after `stop`.
     async fn recover(
         &self,
         mut error: StoreError,
         bodies: &mut BodyRefCounts,
-    ) -> Result<(), StoreError> {
+        stop: &CancellationToken,
+    ) -> Result<bool, StoreError> {
         warn!(err = %error, "failed to write sessions to the store, delaying acknowledgements");
         let mut retries = 0;
         loop {
@@ -223,17 +233,17 @@ impl StoreWriter {
                 return Err(error);
             }
             let full = is_out_of_space(&error);
-            self.health
-                .store(if full { 1 } else { 2 }, Ordering::Relaxed);
+            self.set_health(if full { FULL } else { FAILING });
             sleep(RETRY_DELAY).await;
             retries += 1;
+            let is_last = stop.is_cancelled();
             let probed = if full {
                 self.make_room(bodies).await
             } else {
                 self.write(BatchFilter::Probe, bodies).await
             };
             let written = match probed {
-                Ok(any) if any || !full || retries % FULL_RETRY_INTERVAL == 0 => {
+                Ok(any) if any || !full || is_last || retries % FULL_RETRY_INTERVAL == 0 => {
                     self.write(BatchFilter::All, bodies).await
                 }
                 Ok(_) => continue,
@@ -241,28 +251,55 @@ impl StoreWriter {
             };
             match written {
                 Ok(_) => break,
+                Err(error) if full && is_last && is_out_of_space(&error) => return Ok(false),
                 Err(next_error) => error = next_error,
             }
         }
-        self.health.store(0, Ordering::Relaxed);
+        self.set_health(HEALTHY);
         info!("session store recovered");
-        Ok(())
+        Ok(true)
+    }
+
+    fn set_health(&self, health: u8) {
+        if self.health.swap(health, Ordering::Relaxed) == health {
+            return;
+        }
+        self.waive_session_commits(false);
+        // Connections send some packets without their commits while the store is full.
+        let mut wakers = PendingWakers::default();
+        self.state
+            .lock()
+            .pending
+            .commits
+            .messages
+            .wake_all(&mut wakers);
+        wakers.wake();
+    }
+
+    /// Sets whether CONNACK, SUBACK, UNSUBACK and PUBREL are sent before their rows are written. A
+    /// crash can then undo a change of a session or repeat a message, but loses no message.
+    fn waive_session_commits(&self, is_waived: bool) {
+        let mut wakers = PendingWakers::default();
+        self.state
+            .lock()
+            .pending
+            .commits
+            .sessions
+            .waive(is_waived, &mut wakers);
+        wakers.wake();
     }
 
     /// Writes the largest partial batch that a full store accepts. Returns whether it contained
     /// changes.
     async fn make_room(&self, bodies: &mut BodyRefCounts) -> Result<bool, StoreError> {
-        for filter in [
-            BatchFilter::Metadata,
-            BatchFilter::Sessions,
-            BatchFilter::Deletions,
-        ] {
-            match self.write(filter, bodies).await {
-                Err(error) if is_out_of_space(&error) => {}
-                written => return written,
-            }
+        match self.write(BatchFilter::Metadata, bodies).await {
+            Err(error) if is_out_of_space(&error) => self.waive_session_commits(true),
+            written => return written,
         }
-        Ok(false)
+        match self.write(BatchFilter::Deletions, bodies).await {
+            Err(error) if is_out_of_space(&error) => Ok(false),
+            written => written,
+        }
     }
 
     /// Writes one batch. Returns whether it contained more than the heartbeat.
@@ -273,7 +310,8 @@ impl StoreWriter {
     ) -> Result<bool, StoreError> {
         let (changes, heartbeat_due) = self.take_batch(filter);
         let any = !changes.is_empty();
-        if !any && !heartbeat_due && filter != BatchFilter::Probe {
+        let has_heartbeat = filter != BatchFilter::Deletions;
+        if !(any || (has_heartbeat && heartbeat_due) || filter == BatchFilter::Probe) {
             return Ok(false);
         }
         let (mut batch, deltas) = RowBatch::new(&changes, bodies, &self.clock);
@@ -286,8 +324,10 @@ impl StoreWriter {
             beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
                 .unwrap_or(u64::MAX),
         };
-        let value = encode_row(&key, &heartbeat);
-        batch.put(key, value);
+        if has_heartbeat {
+            let value = encode_row(&key, &heartbeat);
+            batch.put(key, value);
+        }
         let (started, rows) = (Instant::now(), batch.len());
         let written = write(&*self.store, batch.into_batch()).await;
         let mut wakers = PendingWakers::default();
@@ -299,7 +339,9 @@ impl StoreWriter {
                     metrics.rows.observe(rows as f64);
                 }
                 state.pending.on_written(&changes, &mut wakers);
-                state.written_at = Instant::now();
+                if has_heartbeat {
+                    state.written_at = Instant::now();
+                }
                 drop(state);
                 bodies.apply(deltas);
             }
@@ -326,7 +368,7 @@ impl StoreWriter {
 }
 
 /// Returns whether the store rejected the batch for lack of space, and thus wrote nothing.
-const fn is_out_of_space(error: &StoreError) -> bool {
+pub(super) const fn is_out_of_space(error: &StoreError) -> bool {
     matches!(
         error,
         StoreError::Full { .. } | StoreError::DiskFull { .. } | StoreError::TooLarge { .. }

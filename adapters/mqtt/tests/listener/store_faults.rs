@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use weida_bridge::Store;
 use weida_bridge::config::{Size, Time};
 use weida_bridge::store::{Batch, KeyRange};
@@ -14,8 +15,8 @@ use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent_config,
-    persistent_options,
+    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, eventually,
+    persistent_config, persistent_options,
 };
 
 const QOS1: QoS = QoS::AtLeastOnce;
@@ -234,6 +235,89 @@ async fn full_store_rejects_publishes_and_recovers() {
     }
     assert_eq!(first.puback().await.1, ReasonCode::Success);
     while second.publish_acked("x", b"").await != ReasonCode::Success {}
+}
+
+/// Completes the delivery of `count` messages, and returns their topics and QoS.
+async fn drain(client: &mut Client, count: usize) -> Vec<(String, QoS)> {
+    let ack = |id| Ack::new(id, ReasonCode::Success);
+    let (mut messages, mut unreleased) = (Vec::new(), 0);
+    while messages.len() < count || unreleased > 0 {
+        match client.next().await.unwrap() {
+            Packet::Publish(publish) => {
+                messages.push((publish.topic.as_str().to_owned(), publish.qos));
+                if publish.qos == QoS::ExactlyOnce {
+                    unreleased += 1;
+                    let pubrec = Packet::PubRec(ack(publish.packet_id.unwrap()));
+                    client.send(&pubrec).await;
+                } else {
+                    client.acknowledge(&publish).await;
+                }
+            }
+            Packet::PubRel(pubrel) => {
+                unreleased -= 1;
+                client.send(&Packet::PubComp(ack(pubrel.packet_id))).await;
+            }
+            Packet::Suback(_) => {}
+            other => panic!("expected a message, got {other:?}"),
+        }
+    }
+    messages
+}
+
+#[tokio::test]
+async fn sessions_drain_after_a_restart_on_a_full_disk() {
+    for (qos, is_killed) in [
+        (QOS1, true),
+        (QoS::ExactlyOnce, true),
+        (QoS::ExactlyOnce, false),
+    ] {
+        let disk = Disk::new();
+        let mut server = TestServer::with_disk(persistent_config(), &disk).await;
+        let options = || ConnectOptions::v4("r").not_clean().will("will", "", None);
+        for (options, filter) in [(options(), "x"), (persistent_options("away"), "y")] {
+            let mut client = Client::connect(server.addr, options).await;
+            client.subscribe(filter, qos).await;
+        }
+        server.wait_offline(2).await;
+        let mut writer = server.client("w").await;
+        for topic in ["x"; 100].into_iter().chain(["kept"]) {
+            let mut publish = message(topic, b"1", QoS::ExactlyOnce);
+            publish.retain = topic == "kept";
+            let packet_id = writer.publish_with(publish).await.unwrap();
+            writer.pubrec().await;
+            writer.release(packet_id).await;
+        }
+        // The next start has a row to quarantine.
+        let damage = Batch::new().put("Fdamaged", "damaged");
+        disk.0.batch(damage).await.unwrap().await.unwrap();
+        disk.set_full(true);
+        match is_killed {
+            true => server.kill().await,
+            false => drop(server.stop().await),
+        }
+
+        let server = TestServer::with_disk(persistent_config(), &disk).await;
+        let refused = Client::try_connect(server.addr, persistent_options("new")).await;
+        assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
+        let mut reader = Client::connect(server.addr, options()).await;
+        assert!(reader.session_present());
+        // This cannot be stored, so `drain` must see no PUBACK for it.
+        reader.publish("y", b"", QOS1).await;
+        assert_eq!(
+            drain(&mut reader, 100).await,
+            vec![("x".to_owned(), qos); 100]
+        );
+        reader.subscribe("kept", qos).await;
+        assert_eq!(drain(&mut reader, 1).await, [("kept".to_owned(), QOS1)]);
+        eventually("the delivered rows are deleted", || {
+            let rows = disk.0.scan(Table::Queue.all(), 1).now_or_never();
+            rows.unwrap().unwrap().is_empty()
+        })
+        .await;
+        reader.assert_silent_for(QUIET_PERIOD).await;
+        disk.set_full(false);
+        assert_eq!(reader.puback().await.1, ReasonCode::Success);
+    }
 }
 
 async fn rewrite_rows<T>(disk: &Disk, range: KeyRange, change: impl Fn(&mut T))

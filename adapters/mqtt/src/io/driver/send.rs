@@ -9,7 +9,7 @@ use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
 use crate::codec::{Ack, Packet, PacketId, PublishRef, QoS, ReasonCode};
 use crate::metrics::{CloseCause, PublishResult};
 use crate::router::seconds_left;
-use crate::session::{InFlightCopy, JournalToken, MessageCopy, PullLimits};
+use crate::session::{InFlightCopy, JournalToken, MessageCopy, PullLimits, StoreHealth};
 use crate::state::{OutboundWindow, SendError};
 
 /// A payload of at least this size is written from the message instead of being copied.
@@ -100,14 +100,19 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Writes one message, or returns it if it has to wait.
     fn send(
         &mut self,
-        copy: MessageCopy,
+        mut copy: MessageCopy,
         cx: &mut Context<'_>,
     ) -> Result<Option<MessageCopy>, CloseReason> {
         // The client remembers the identifier of a QoS 2 message. If it were sent before the
         // commit, a restart could reuse the identifier for another message, which the client would
         // discard as a duplicate.
         if copy.qos == QoS::ExactlyOnce && self.waiter.poll(copy.commit, cx).is_pending() {
-            return Ok(Some(copy));
+            if self.session.journal().health() != StoreHealth::Full {
+                return Ok(Some(copy));
+            }
+            // The store may have room only after this message is delivered, for example from a
+            // spool. At QoS 1 the client remembers no identifier.
+            copy.qos = QoS::AtLeastOnce;
         }
         if !self.session.may_deliver(false, copy.message.topic()) {
             // It was queued under ACL rules that no longer apply.

@@ -111,19 +111,15 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             true => 0,
             false => server.session_expiry(server.requested_expiry(connect), principal),
         };
-        if expiry_secs > 0 && server.persists_sessions() {
-            // Do not start a session that cannot be persisted. With a full store, existing sessions
-            // may still resume and drain their messages.
-            match server.sessions.journal().health() {
-                StoreHealth::Failing => {
-                    return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
-                }
-                StoreHealth::Full if is_new => {
-                    return Err(Some(ConnectRejection::LIMIT));
-                }
-                StoreHealth::Full | StoreHealth::Healthy => {}
-            }
-        }
+        // Do not start a session that cannot be persisted. With a full store, existing sessions may
+        // still resume and drain their messages.
+        let check_store = || match server.sessions.journal().health() {
+            _ if expiry_secs == 0 || !server.persists_sessions() => Ok(()),
+            StoreHealth::Failing => Err(Some(ConnectRejection::STORE_UNAVAILABLE)),
+            StoreHealth::Full if is_new => Err(Some(ConnectRejection::LIMIT)),
+            StoreHealth::Full | StoreHealth::Healthy => Ok(()),
+        };
+        check_store()?;
         let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
@@ -158,6 +154,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             // The client is rejected. Dropping the guard undoes the changes to the session.
             return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
         }
+        // A full store commits the token without writing the session.
+        check_store()?;
         session_guard.confirm();
         Ok(AcquiredSession {
             session_guard,

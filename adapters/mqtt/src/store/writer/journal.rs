@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use weida_bridge::BoxFuture;
 
-use super::{AwaitedBy, StoreWriter};
+use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
 use crate::router::{ExchangeId, Message, Subscription};
 use crate::session::{
@@ -188,8 +188,8 @@ impl Journal for StoreWriter {
 
     fn health(&self) -> StoreHealth {
         match self.health.load(Ordering::Relaxed) {
-            0 => StoreHealth::Healthy,
-            1 => StoreHealth::Full,
+            HEALTHY => StoreHealth::Healthy,
+            FULL => StoreHealth::Full,
             _ => StoreHealth::Failing,
         }
     }

@@ -189,7 +189,6 @@ async fn committed_changes_survive_random_store_failures() {
         BatchFilter::All,
         BatchFilter::All,
         BatchFilter::Metadata,
-        BatchFilter::Sessions,
         BatchFilter::Deletions,
         BatchFilter::Probe,
     ];

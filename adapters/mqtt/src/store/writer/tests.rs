@@ -145,6 +145,21 @@ async fn full_store_resumes_after_a_deletion() {
     written.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn full_store_commits_no_message_and_does_not_delay_the_stop() {
+    let store = FaultyStore::new();
+    store.fail(Fault::Full);
+    let writer = writer_on(store);
+    let token = writer.save_copy(SESSION_A, &copy(&test_message("a"), 1), None, false);
+    let session = writer.put("S".into(), Some(Bytes::new()), AwaitedBy::Session, true);
+    let stopped = timeout(
+        RETRY_DELAY * 2,
+        write_all(&writer, BodyRefCounts::default()),
+    );
+    stopped.await.unwrap();
+    assert!(is_committed(&writer, session) && !is_committed(&writer, token));
+}
+
 /// While the store is full, a moved copy keeps its old row and clients can still connect.
 #[tokio::test(start_paused = true)]
 async fn full_store_loses_no_moved_copy() {
