@@ -177,9 +177,12 @@ fn verify(snapshot: &Snapshot, on_damage: u8) -> Result<u8, u8> {
         let rows = snapshot.reader.usage().rows;
         return Ok(terminal::out(format!("no damage in {rows} records")));
     };
-    terminal::out(format!(
-        "damaged records: {lost}. `weida-gateway store repair` removes them and keeps all others"
-    ));
+    terminal::out(match lost {
+        0 => "`weida-gateway store repair` rewrites the damaged files".to_owned(),
+        _ => format!(
+            "damaged records: {lost}. `weida-gateway store repair` removes them and keeps all others"
+        ),
+    });
     Ok(on_damage)
 }
 
@@ -256,14 +259,16 @@ fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
     terminal::fail_with(format!("{action} at {}: {error}", path.display()))
 }
 
-/// Prints the damage, and returns the number of affected records if there is any damage.
+/// Prints the damage, and returns the number of lost records if there is any damage.
 fn print_findings(findings: &Findings) -> Option<u64> {
     let findings = findings.list();
     for damage in &findings {
         let (file, kind, records) = (&damage.file, damage.kind, damage.records);
         terminal::out(format!("{file}: {kind} (records: {records})"));
     }
-    let records = findings.iter().map(|damage| damage.records);
+    let records = findings
+        .iter()
+        .map(|damage| damage.records * u64::from(damage.kind.is_loss()));
     records.reduce(u64::saturating_add)
 }
 

@@ -16,10 +16,10 @@ use weida_bridge::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
 };
 use weida_bridge::{BoxFuture, Store, StoreError};
-use weida_store::{Damage, FileSystem, Options, Reader, Writer};
+use weida_store::{Damage, DamageKind, FileSystem, Options, Reader, Writer};
 
 use super::writer::{Request, WriterConfig, WriterThread};
-use super::{FolderError, StoreMetrics};
+use super::{FolderError, StoreMetrics, is_state};
 
 /// Maximum bytes queued for the writer thread. Further writers wait.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
@@ -51,6 +51,7 @@ impl DiskStore {
         let metrics = Arc::clone(&config.metrics);
         let (is_copy, is_damaged_copy) = (config.is_copy, Arc::<AtomicBool>::default());
         let options = Options {
+            may_correct: is_state,
             on_damage: Arc::new({
                 let (metrics, is_damaged) = (Arc::clone(&metrics), Arc::clone(&is_damaged_copy));
                 move |damage| {
@@ -141,7 +142,7 @@ fn report_damage(metrics: &StoreMetrics, damage: &Damage) {
         file,
         records,
     } = damage;
-    if kind.is_loss() {
+    if *kind != DamageKind::TornWrite {
         warn!(code = "STO004", damage = %kind, file, records, "store is damaged");
         metrics.record_damage((*records).max(1));
     } else {

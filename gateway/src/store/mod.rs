@@ -65,6 +65,33 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
+/// Returns whether a row is state that other rows depend on, and not a message.
+///
+/// The log corrects a flipped bit in such a row, because losing it could cost a whole backlog. A
+/// message keeps the full strength of its checksum, so that no altered payload is delivered.
+#[cfg_attr(
+    not(feature = "mqtt"),
+    expect(unused_variables, reason = "only MQTT has mixed tables")
+)]
+fn is_state(key: &[u8], value: &[u8]) -> bool {
+    match key.first() {
+        // Labels, bans and clocks; durable subscriptions.
+        Some(b'!' | b'M' | b'Y') => true,
+        // AMQP links and stream positions; the forwarded keys of NATS buckets.
+        Some(b'T' | b'O' | b'N') => true,
+        // MQTT sessions with their subscriptions, wills, QoS 2 state and retained values.
+        Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'E' | b'V') => true,
+        // An entry of an MQTT queue contains its message or refers to it.
+        #[cfg(feature = "mqtt")]
+        Some(b'Q' | b'G') => {
+            use weida_mqtt::store::rows::{QueueBody, QueueRow, decode_row};
+            let row = decode_row::<QueueRow<'_>>(key, value);
+            row.is_ok_and(|row| !matches!(row.body, QueueBody::Own(_)))
+        }
+        _ => false,
+    }
+}
+
 /// Wraps an error with the path of the store.
 pub(crate) fn open_error(settings: &Settings, source: impl Into<FolderError>) -> OpenError {
     OpenError {

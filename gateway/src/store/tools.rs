@@ -11,7 +11,7 @@ use weida_store::{
     Damage, DamageKind, Directory, FileSystem as _, Import, Options, Reader, Writer, is_store_file,
 };
 
-use super::{FolderError, create_private_dir, create_store_dir, migrate, sync_parent};
+use super::{FolderError, create_private_dir, create_store_dir, is_state, migrate, sync_parent};
 
 /// Bytes per write while copying.
 const PAGE_BYTES: u64 = 1 << 20;
@@ -27,13 +27,14 @@ impl Findings {
     fn options(&self) -> Options {
         let findings = self.clone();
         Options {
+            may_correct: is_state,
             on_damage: Arc::new(move |damage| findings.add(damage)),
             ..Options::default()
         }
     }
 
     fn add(&self, damage: &Damage) {
-        if !damage.kind.is_loss() || damage.kind == DamageKind::Earlier {
+        if matches!(damage.kind, DamageKind::TornWrite | DamageKind::Earlier) {
             return;
         }
         let mut all = self.0.lock();

@@ -126,6 +126,12 @@ impl Index {
         segment.map_or_else(SegmentName::default, |segment| segment.name)
     }
 
+    /// Makes compaction rewrite a segment. Returns whether its damage is new.
+    pub(crate) fn mark_damaged(&mut self, first: u64) -> bool {
+        let segment = self.segments.get_mut(&first);
+        segment.is_some_and(|segment| !std::mem::replace(&mut segment.is_damaged, true))
+    }
+
     /// Returns the last run that starts at or before `key`.
     fn floor(&self, key: &[u8]) -> Option<(&[u8], &Run)> {
         let mut runs = self.runs.range::<[u8], _>((Unbounded, Included(key)));

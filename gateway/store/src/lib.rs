@@ -13,7 +13,8 @@
 //! | `lock` | Nothing. See [`Directory::exclusive`] |
 //!
 //! Damage costs only the records that it touches. A lost removal or update brings back the earlier
-//! row. Every loss is passed to [`Options::on_damage`].
+//! row. Every loss is passed to [`Options::on_damage`]. One flipped bit is corrected in a removal,
+//! and in the rows that [`Options::may_correct`] selects.
 //!
 //! The disk must not alter synced bytes when it loses power during a write to the same sector.
 
@@ -22,6 +23,7 @@ use std::io;
 use std::sync::Arc;
 
 mod checkpoint;
+mod correction;
 mod fs;
 mod import;
 mod index;
@@ -52,6 +54,9 @@ pub struct Options {
     pub segment_bytes: u64,
     /// The number of index entries above which segments with interleaved queues are sorted.
     pub max_index_entries: usize,
+    /// Returns whether a flipped bit may be corrected in the row with this key and value. That
+    /// weakens its checksum: wider damage to 1 KiB then goes unnoticed once in 500,000 times.
+    pub may_correct: fn(&[u8], &[u8]) -> bool,
     /// Receives each finding. It must not call the store.
     pub on_damage: Arc<dyn Fn(&Damage) + Send + Sync>,
 }
@@ -61,6 +66,7 @@ impl Default for Options {
         Self {
             segment_bytes: 4 << 20,
             max_index_entries: 1 << 15,
+            may_correct: |_, _| false,
             on_damage: Arc::new(|_| ()),
         }
     }
@@ -90,6 +96,8 @@ pub struct Damage {
 pub enum DamageKind {
     /// Synced records are missing or have a wrong checksum.
     Lost,
+    /// Records had a flipped bit, which was corrected.
+    Corrected,
     /// The last commit is damaged and was rolled back. It may have been acknowledged.
     RolledBack,
     /// The log ends within a commit that is not known to be synced. This is normal after a crash.
@@ -105,7 +113,7 @@ impl DamageKind {
     /// Returns whether acknowledged data may be affected.
     #[must_use]
     pub const fn is_loss(self) -> bool {
-        !matches!(self, Self::TornWrite)
+        !matches!(self, Self::TornWrite | Self::Corrected)
     }
 }
 
@@ -113,6 +121,7 @@ impl fmt::Display for DamageKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Lost => "records are missing or have a wrong checksum",
+            Self::Corrected => "a flipped bit was corrected, and nothing was lost",
             Self::RolledBack => "the last commit is damaged and was rolled back",
             Self::TornWrite => "the last write was interrupted",
             Self::IndexRebuilt => {

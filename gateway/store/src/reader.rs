@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::checkpoint::State;
+use crate::correction::correct;
 use crate::index::{LOST, Run, distance, nth_key};
 use crate::record::{Change, SegmentName, records};
 use crate::{Damage, DamageKind, Error, FileSystem, Options, recovery};
@@ -164,16 +165,20 @@ impl Reader {
         drop(state);
         let mut rows = Vec::new();
         for (name, first, run) in parts {
-            let span = match run.segment {
+            let mut span = match run.segment {
                 LOST => Vec::new(),
                 _ => self
                     .0
                     .fs
                     .read(&name.file(), run.start, run.end - run.start)?,
             };
-            let values = values(name, &first, &run, &span);
-            self.report(name, self.mark_lost(&first, &run, &values));
-            rows.extend((0..).zip(values).map(|(step, value)| Row {
+            let mut found = values(name, &first, &run, &span);
+            if found.contains(&None) {
+                self.correct(name, run.start, &mut span);
+                found = values(name, &first, &run, &span);
+            }
+            self.report(DamageKind::Lost, name, self.mark_lost(&first, &run, &found));
+            rows.extend((0..).zip(found).map(|(step, value)| Row {
                 key: nth_key(&first, step).into(),
                 value: value.map(Bytes::copy_from_slice),
             }));
@@ -210,9 +215,7 @@ impl Reader {
         let intact = records(name, 0, &data).map(|record| record.end() - record.offset);
         if intact.sum::<u64>() < segment.len {
             self.read_segment(name, |_, _| ())?;
-            if let Some(segment) = self.0.state.write().index.segments.get_mut(&first) {
-                segment.is_damaged = true;
-            }
+            self.0.state.write().index.mark_damaged(first);
         }
         Ok(())
     }
@@ -224,7 +227,9 @@ impl Reader {
         mut visit: impl FnMut(Box<[u8]>, Bytes),
     ) -> Result<(), Error> {
         let runs = self.0.state.read().index.runs_in(name.first);
-        let data = Bytes::from(self.0.fs.read(&name.file(), 0, u64::MAX)?);
+        let mut data = self.0.fs.read(&name.file(), 0, u64::MAX)?;
+        self.correct(name, 0, &mut data);
+        let data = Bytes::from(data);
         let clamp = |offset: u64| offset.min(data.len() as u64) as usize;
         let mut lost = 0;
         for (first, run) in runs {
@@ -236,8 +241,16 @@ impl Reader {
                 }
             }
         }
-        self.report(name, lost);
+        self.report(DamageKind::Lost, name, lost);
         Ok(())
+    }
+
+    /// Corrects flipped bits in `data`, which was read at `offset` of a segment.
+    fn correct(&self, name: SegmentName, offset: u64, data: &mut [u8]) {
+        let corrected = correct(&self.0.options, name, offset, data, u64::MAX);
+        if corrected > 0 && self.0.state.write().index.mark_damaged(name.first) {
+            self.report(DamageKind::Corrected, name, corrected);
+        }
     }
 
     /// Marks the rows of `run` that have no value, and returns how many were not marked before.
@@ -257,16 +270,14 @@ impl Reader {
                 lost += 1;
             }
         }
-        if let Some(segment) = state.index.segments.get_mut(&run.segment) {
-            segment.is_damaged = true;
-        }
+        state.index.mark_damaged(run.segment);
         lost
     }
 
-    fn report(&self, name: SegmentName, records: u64) {
+    fn report(&self, kind: DamageKind, name: SegmentName, records: u64) {
         if records > 0 {
             (self.0.options.on_damage)(&Damage {
-                kind: DamageKind::Lost,
+                kind,
                 file: name.file(),
                 records,
             });

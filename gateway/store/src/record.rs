@@ -129,10 +129,10 @@ impl<'a> Record<'a> {
     }
 
     /// Decodes the record at the start of `data`, which is at `offset` in its segment.
-    fn decode(segment: SegmentName, offset: u64, data: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode(segment: SegmentName, offset: u64, data: &'a [u8]) -> Option<Self> {
         let header = Header::decode(segment, offset, data)?;
         let body = header.body(data)?;
-        if crc32c::crc32c_append(header.seed, body) != header.crc {
+        if header.checksum_difference(body) != 0 {
             return None;
         }
         let (key, value) = body.split_at(header.key_len());
@@ -153,7 +153,7 @@ impl<'a> Record<'a> {
     }
 }
 
-struct Header {
+pub(crate) struct Header {
     flags: u16,
     value_len: u32,
     ordinal: u32,
@@ -162,7 +162,7 @@ struct Header {
 }
 
 impl Header {
-    fn decode(segment: SegmentName, offset: u64, data: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(segment: SegmentName, offset: u64, data: &[u8]) -> Option<Self> {
         let bits = u128::from_le_bytes(*data.first_chunk()?);
         let (flags, value_len, ordinal) = (bits as u16, (bits >> 16) as u32, (bits >> 48) as u32);
         if !matches!(flags & (PUT | DELETE), PUT | DELETE) {
@@ -178,11 +178,16 @@ impl Header {
         })
     }
 
+    /// Returns the bits in which the stored CRC differs from that of `body`.
+    pub(crate) fn checksum_difference(&self, body: &[u8]) -> u32 {
+        crc32c::crc32c_append(self.seed, body) ^ self.crc
+    }
+
     fn key_len(&self) -> usize {
         usize::from(self.flags) & MAX_KEY_BYTES
     }
 
-    fn body<'a>(&self, data: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn body<'a>(&self, data: &'a [u8]) -> Option<&'a [u8]> {
         let len = self.key_len().checked_add(self.value_len as usize)?;
         data.get(HEADER_BYTES as usize..)?.get(..len)
     }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::checkpoint::{COPIES, State, load_head};
+use crate::correction::correct;
 use crate::import::INCOMPLETE;
 use crate::index::Segment;
 use crate::record::{Record, SegmentName, is_cut_short, records, without_padding};
@@ -68,6 +69,7 @@ pub(crate) fn recover(
     let is_new = !has_checkpoint && files.is_empty() && head == 0 && !exists(COPIES[1]);
     let (state, stale_copy) = checkpoint.unwrap_or_else(|| (State::new(), 0));
     let mut replay = Replay {
+        options,
         state,
         findings: Vec::new(),
         bytes: 0,
@@ -141,14 +143,15 @@ fn has_intact_record<'a>(
     Ok(false)
 }
 
-struct Replay {
+struct Replay<'a> {
+    options: &'a Options,
     state: State,
     findings: Vec<Damage>,
     /// The size of the applied records.
     bytes: u64,
 }
 
-impl Replay {
+impl Replay<'_> {
     /// Applies the records of a segment that the state does not contain yet. Returns the offset of
     /// an incomplete commit at its end.
     fn segment(
@@ -174,11 +177,18 @@ impl Replay {
             data[..again.len()].copy_from_slice(&again);
         }
         let next = self.state.next_sequence;
-        let found = records(name, start, &data).filter(|record| record.sequence >= next);
-        let found: Vec<_> = found.collect();
+        let is_new = |record: &Record<'_>| record.sequence >= next;
+        let mut found: Vec<_> = records(name, start, &data).filter(is_new).collect();
         let is_sync_known = synced > 0;
         let proof = found.iter().rfind(|record| record.follows_sync);
         let synced = synced.max(proof.map_or(0, |record| record.sequence));
+        if next + (found.partition_point(|r| r.sequence < synced) as u64) < synced {
+            let corrected = correct(self.options, name, start, &mut data, synced);
+            found = records(name, start, &data).filter(is_new).collect();
+            if corrected > 0 && self.state.index.mark_damaged(name.first) {
+                self.report(DamageKind::Corrected, &file, corrected);
+            }
+        }
         let (certain, tail) = found.split_at(found.partition_point(|r| r.sequence < synced));
         let mut end = start;
         for record in certain {
@@ -241,7 +251,7 @@ impl Replay {
             DamageKind::Lost | DamageKind::RolledBack | DamageKind::IndexRebuilt => {
                 self.state.record_loss(records.max(1));
             }
-            DamageKind::TornWrite | DamageKind::Earlier => {}
+            DamageKind::Corrected | DamageKind::TornWrite | DamageKind::Earlier => {}
         }
         match self.findings.last_mut() {
             Some(last) if last.kind == kind && last.file == file => last.records += records,

@@ -67,6 +67,49 @@ async fn flipped_bit_costs_one_row() {
     }
 }
 
+/// Damages the record of each kind of state in turn, at random bits.
+#[tokio::test]
+async fn flipped_bit_in_state_costs_nothing() {
+    let row = |table: &u8| (vec![*table; 17], vec![!*table; 40]);
+    let mut rows = Vec::from_iter(b"!MYTONSCFWIEV".iter().map(row));
+    #[cfg(feature = "mqtt")]
+    for table in *b"QG" {
+        use weida_mqtt::store::rows::{QueueBody, QueueRow, encode_row};
+        let reference = QueueRow {
+            qos: 1,
+            retain: false,
+            subscription_ids: Vec::new(),
+            share: None,
+            body: QueueBody::Shared(1),
+        };
+        let key = vec![table; 17];
+        rows.push((key.clone(), encode_row(&key, &reference).into()));
+    }
+    let mut medium = SimulatedMedium::default();
+    let store = medium.open().unwrap();
+    let batch = (rows.iter().cloned()).fold(Batch::new(), |batch, row| batch.put(row.0, row.1));
+    store.batch(batch).await.unwrap().await.unwrap();
+    let killed = medium.0.files();
+    drop(store);
+    let mut random = Random(1);
+    for files in [killed, medium.0.files()] {
+        for (key, value) in &rows {
+            let mut files = files.clone();
+            let mut found = files.values_mut().filter_map(|file| {
+                let at = file.windows(value.len()).position(|part| part == value)?;
+                Some((file, at + value.len()))
+            });
+            let (file, end) = found.next().unwrap();
+            file[end - 1 - random.below(value.len() + 24)] ^= 1 << random.below(8);
+            let store = SimulatedMedium(SimulatedFs::with_files(files, 1))
+                .open()
+                .unwrap();
+            let read = store.get(key.clone().into()).await.unwrap();
+            assert_eq!(read.as_deref(), Some(&value[..]), "{key:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn store_recovers_when_a_full_disk_has_space_again() {
     faults::full_disk(&mut SimulatedMedium::default()).await;

@@ -7,7 +7,7 @@ use super::{TestStore, find, message, options, queue_key};
 use crate::prefix::Key;
 use crate::record::{Change, Record, SegmentName};
 use crate::sim::SimulatedFs;
-use crate::{DamageKind, Error, Reader, Write};
+use crate::{DamageKind, Error, Options, Reader, Write};
 
 const SEGMENT_BYTES: u64 = 16 << 10;
 const MESSAGES: u64 = 400;
@@ -64,6 +64,52 @@ fn damage_costs_and_reports_exactly_the_damaged_records() {
             assert_eq!(store.reported(DamageKind::Lost), lost, "{number}");
             assert_eq!(store.writer.reader().usage().lost_records, lost);
         }
+    }
+}
+
+/// The log has new rows, an update and a removal, with whole and with shortened keys.
+#[test]
+fn any_flipped_bit_is_corrected_and_two_are_not() {
+    let options = || Options {
+        may_correct: |_, _| true,
+        ..options(SEGMENT_BYTES)
+    };
+    for is_closed in [false, true] {
+        let fs = SimulatedFs::default();
+        let mut store = TestStore::open(&fs, options()).unwrap();
+        store.push(0, 0..2).unwrap();
+        store.pop(0, 0..1);
+        for value in [b"old", b"new"] {
+            store.writer.append([[Write::Put(b"k", value)]]).unwrap();
+        }
+        store.writer.sync().unwrap();
+        let rows = store.rows();
+        if is_closed {
+            store.writer.close().unwrap();
+        }
+        let flipped = |bits: &[usize]| {
+            let mut files = fs.files();
+            let (log, _) = locate(&mut files, 0);
+            bits.iter().for_each(|bit| log[bit / 8] ^= 1 << (bit % 8));
+            SimulatedFs::with_files(files, 1)
+        };
+        let end = (find(locate(&mut fs.files(), 0).0, b"new").unwrap() + 3) * 8;
+        for bit in 0..end {
+            let fs = flipped(&[bit]);
+            let mut store = TestStore::open(&fs, options()).unwrap();
+            assert_eq!(store.rows(), rows, "bit {bit}");
+            store.verify();
+            store.settle(false);
+            assert_eq!(store.reported(DamageKind::Corrected), 1, "bit {bit}");
+            assert!(!store.reported_loss());
+            // Compaction has replaced the damaged file.
+            let store = TestStore::open(&fs, options()).unwrap();
+            store.verify();
+            assert!(store.rows() == rows && store.findings.lock().is_empty());
+        }
+        let store = TestStore::open(&flipped(&[end - 1, end - 9]), options()).unwrap();
+        assert_ne!(store.rows(), rows);
+        assert_eq!(store.reported(DamageKind::Lost), 1);
     }
 }
 
