@@ -73,11 +73,13 @@ impl QueueStore {
         Table::Subscription.key(self.spool.store.hash, id)
     }
 
-    /// Reads all subscriptions with their IDs. A damaged one is quarantined.
+    /// Reads all subscriptions with their IDs. A damaged one is quarantined and returned as `None`.
     ///
     /// # Errors
     /// Fails if the store cannot be read, or has a row with an unknown version.
-    pub(crate) async fn subscriptions(&self) -> Result<Vec<(u64, SubscriptionRow)>, StoreError> {
+    pub(crate) async fn subscriptions(
+        &self,
+    ) -> Result<Vec<Option<(u64, SubscriptionRow)>>, StoreError> {
         let store = &self.spool.store;
         let mut range = Table::Subscription.range(store.hash, 0, u64::MAX);
         let mut subscriptions = Vec::new();
@@ -90,9 +92,12 @@ impl QueueStore {
             for (key, value) in rows {
                 let row = record::decode(&key, VERSION, &value);
                 match (Table::Subscription.parse(&key), row) {
-                    (Some((_, id)), Ok(row)) => subscriptions.push((id, row)),
+                    (Some((_, id)), Ok(row)) => subscriptions.push(Some((id, row))),
                     (_, Err(error @ StoreError::Version { .. })) => return Err(error),
-                    (_, Ok(_) | Err(_)) => store.quarantine(key, value).await,
+                    (_, Ok(_) | Err(_)) => {
+                        store.quarantine(key, value).await;
+                        subscriptions.push(None);
+                    }
                 }
             }
         }

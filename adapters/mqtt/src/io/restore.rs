@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use weida_bridge::auth::Identity;
 
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
@@ -38,6 +39,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
     let LoadedState {
         mut sessions,
         brokers,
+        ownerless,
         shared_queues,
         mut retained,
         orphaned_ids,
@@ -48,6 +50,18 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         for session in foreign.chain(brokers) {
             session.delete(&**server.sessions.journal());
         }
+        if !ownerless.is_empty() {
+            warn!(
+                code = "MQT010",
+                sessions = ownerless.len(),
+                messages = ownerless
+                    .values()
+                    .map(|queue| queue.copies.len())
+                    .sum::<usize>(),
+                "keeping the messages of unknown sessions until their clients connect"
+            );
+        }
+        *server.sessions.ownerless.lock() = ownerless;
     }
     let mut shared_queues = StoredQueues::new(shared_queues);
     let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
@@ -60,7 +74,16 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         let candidates = (0..servers.len()).filter(|index| can_restore(&servers[*index]));
         if let Some(index) = candidates.min_by_key(|index| Some(&*servers[*index].name) != listener)
         {
-            shared[index].extend(servers[index].restore(session, clock, &mut revoked));
+            let row = &session.row;
+            match identity(&row.principal, &row.also, row.user.as_deref(), &row.claims) {
+                Some(identity) => shared[index].extend(servers[index].restore(
+                    session,
+                    identity,
+                    clock,
+                    &mut revoked,
+                )),
+                None => session.delete(&**servers[index].sessions.journal()),
+            }
         } else if let Some(server) = servers.first()
             && is_expired(&session, clock)
         {
@@ -131,20 +154,38 @@ fn is_expired(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
 }
 
 impl<I: PublishHandlerFactory> ServerContext<I> {
+    /// Restores the queue of a client whose session row was lost. Returns whether it has one.
+    pub(super) fn claim_ownerless_queue(self: &Arc<Self>, login: &ClientLogin) -> bool {
+        // The lock makes a second connection of the client wait for the restored session.
+        let mut ownerless = self.sessions.ownerless.lock();
+        if ownerless.is_empty() || !self.persists_sessions() {
+            return false;
+        }
+        let key = self.session_key(login);
+        if self.sessions.contains(&self.table_key(&key)) {
+            return false;
+        }
+        let Some(mut stored) = ownerless.remove(&StoredKey::of(&key)) else {
+            return false;
+        };
+        stored.row.client_id = key.client_id.to_string().into();
+        // `left_at` is 0, so the session's expiry starts now.
+        let clock = |millis| Instant::now() + Duration::from_millis(millis);
+        let revoked = &mut RevokedCounts::default();
+        self.restore(stored, login.identity.clone(), &clock, revoked)
+            .is_some()
+    }
+
     /// Restores one session, without the subscriptions and messages that the ACL no longer allows.
     fn restore(
         self: &Arc<Self>,
         mut stored: StoredSession,
+        identity: Identity,
         clock: &dyn Fn(u64) -> Instant,
         revoked: &mut RevokedCounts,
     ) -> Option<SharedMember> {
         let journal = self.sessions.journal();
         let row = &stored.row;
-        let Some(identity) = identity(&row.principal, &row.also, row.user.as_deref(), &row.claims)
-        else {
-            stored.delete(&**journal);
-            return None;
-        };
         let expiry_secs = self.session_expiry(row.expiry_secs, identity.principal());
         // A session that ended with its connection is restored only to publish its will.
         let has_due_will = row.expiry_secs == 0 && stored.will.is_some();

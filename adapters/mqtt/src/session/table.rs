@@ -26,6 +26,8 @@ use super::{
     SessionSlot, SessionSlots, view,
 };
 use crate::router::return_to_groups;
+use crate::store::StoredSession;
+use crate::store::keys::StoredKey;
 
 const SHARDS: usize = 16;
 
@@ -36,6 +38,8 @@ pub(crate) struct SessionTable {
     pub(super) deadlines: Arc<Deadlines>,
     journal: Arc<dyn Journal>,
     pub(super) orphaned_ids: Arc<OrphanedPacketIds>,
+    /// The stored queues whose session rows are lost, until their clients connect.
+    pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
     /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
     pub(crate) stores_all_wills: bool,
     pub(super) max_per_principal: AtomicUsize,
@@ -119,6 +123,7 @@ impl SessionTable {
         Self {
             shards: Default::default(),
             deadlines: Arc::default(),
+            ownerless: Mutex::default(),
             stores_all_wills: false,
             orphaned_ids: OrphanedPacketIds::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,

@@ -23,7 +23,9 @@ use super::rows::{
 use super::writer::{StoreWriter, is_out_of_space};
 use crate::codec::{Publish, QoS, SubscriptionId};
 use crate::router::{ContentLocation, ExchangeId, Message};
-use crate::session::{BacklogEntry, ContentRef, Journal, MessageCopy, StoredCopy, StoredPacketId};
+use crate::session::{
+    BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy, StoredPacketId,
+};
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
@@ -42,6 +44,8 @@ pub(crate) struct LoadedState {
     pub(crate) sessions: Vec<StoredSession>,
     /// Client sessions with remote brokers.
     pub(crate) brokers: Vec<StoredSession>,
+    /// The queues whose session rows are lost. Their `row` is a placeholder.
+    pub(crate) ownerless: HashMap<StoredKey, StoredSession>,
     /// Queued messages by shared subscription.
     pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     /// Retained messages by the hash of their listener group.
@@ -72,6 +76,19 @@ pub(crate) struct StoredSession {
 }
 
 impl StoredSession {
+    fn new(key: StoredKey, row: SessionRow<'static>, left_at: u64) -> Self {
+        Self {
+            key,
+            row,
+            left_at,
+            filters: Vec::new(),
+            received: Vec::new(),
+            copies: Vec::new(),
+            shares: HashMap::new(),
+            will: None,
+        }
+    }
+
     /// Deletes all rows of the session.
     pub(crate) fn delete(self, journal: &dyn Journal) {
         let _batch = journal.atomic_batch();
@@ -137,6 +154,7 @@ impl LoadedStore {
             contents: scanner.contents(&clock).await?,
             bodies: BodyRefCounts::default(),
             shared_queues: HashMap::new(),
+            ownerless: HashMap::new(),
             placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         };
         for table in [Table::Queue, Table::Group] {
@@ -154,6 +172,7 @@ impl LoadedStore {
             contents,
             bodies,
             shared_queues,
+            ownerless,
             ..
         } = copies;
         for id in contents.keys().filter(|id| !bodies.is_referenced(**id)) {
@@ -180,6 +199,7 @@ impl LoadedStore {
             loaded: LoadedState {
                 sessions,
                 brokers,
+                ownerless,
                 shared_queues,
                 retained,
                 orphaned_ids,
@@ -278,17 +298,8 @@ impl StoreScanner<'_> {
             let Some(key) = keys::owner_of(&key) else {
                 continue;
             };
-            let session = StoredSession {
-                key,
-                left_at: row.left_at.unwrap_or(stopped_at),
-                row,
-                filters: Vec::new(),
-                received: Vec::new(),
-                copies: Vec::new(),
-                shares: HashMap::new(),
-                will: None,
-            };
-            sessions.insert(key, session);
+            let left_at = row.left_at.unwrap_or(stopped_at);
+            sessions.insert(key, StoredSession::new(key, row, left_at));
         }
         for (key, row) in self.table::<FilterRow>(Table::Filter).await? {
             match keys::owner_of(&key).and_then(|owner| sessions.get_mut(&owner)) {
@@ -395,12 +406,13 @@ struct CopyLoader<'a> {
     contents: HashMap<u64, SharedBody>,
     bodies: BodyRefCounts,
     shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    ownerless: HashMap<StoredKey, StoredSession>,
     /// Placeholder message for copies that only wait for PUBCOMP.
     placeholder: Arc<Message>,
 }
 
 impl CopyLoader<'_> {
-    /// Adds a copy to its queue. Returns `false` if the row is orphaned or invalid.
+    /// Adds a copy to its queue. Returns `false` if the row is invalid or its message is lost.
     async fn add(
         &mut self,
         store: &dyn Store,
@@ -412,9 +424,15 @@ impl CopyLoader<'_> {
         let (Some(owner), Some(seq)) = (keys::owner_of(key), keys::number_of(key)) else {
             return Ok(false);
         };
-        let session = sessions.get_mut(&owner);
+        let mut session = sessions.get_mut(&owner);
         if table == Table::Queue && session.is_none() {
-            return Ok(false);
+            let row = SessionRow {
+                expiry_secs: NEVER_EXPIRES,
+                sent: Some(0),
+                ..SessionRow::default()
+            };
+            let ownerless = self.ownerless.entry(owner);
+            session = Some(ownerless.or_insert_with(|| StoredSession::new(owner, row, 0)));
         }
         let share = row.share.as_deref().and_then(|bytes| bytes.try_into().ok());
         let pubrec_received = matches!(row.body, QueueBody::Released);

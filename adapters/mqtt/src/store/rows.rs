@@ -45,7 +45,7 @@ pub fn millis(time: SystemTime) -> u64 {
 }
 
 /// A session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRow<'a> {
     /// Listener group.
     #[serde(rename = "g")]

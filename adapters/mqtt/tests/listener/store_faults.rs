@@ -366,27 +366,37 @@ async fn clock_set_forward_expires_no_session() {
 }
 
 #[tokio::test]
-async fn damaged_session_row_costs_no_queued_message() {
-    let disk = Disk::new();
-    let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
-    reader.subscribe("x", QOS1).await;
-    drop(reader);
-    server.wait_offline(1).await;
-    server.client("p").await.publish_acked("x", b"kept").await;
-    server.stop().await;
-    let (key, _) = disk
-        .0
-        .scan(Table::Session.all(), 1)
-        .await
-        .unwrap()
-        .remove(0);
-    let damage = Batch::new().put(key, "damaged");
-    disk.0.batch(damage).await.unwrap().await.unwrap();
-    let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
-    assert!(reader.session_present());
-    assert_eq!(&reader.next_message().await.payload[..], b"kept");
+async fn destroyed_session_rows_cost_no_queued_message() {
+    for tables in [
+        &[Table::Session][..],
+        &[Table::Session, Table::SpareSession],
+    ] {
+        let disk = Disk::new();
+        let server = TestServer::with_disk(persistent_config(), &disk).await;
+        for id in ["a", "b"] {
+            let mut reader = Client::connect(server.addr, persistent_options(id)).await;
+            reader.subscribe("x", QOS1).await;
+        }
+        server.wait_offline(2).await;
+        server.client("p").await.publish_acked("x", b"kept").await;
+        server.stop().await;
+        for table in tables {
+            for (key, _) in disk.0.scan(table.all(), 9).await.unwrap() {
+                let damage = Batch::new().put(key, "damaged");
+                disk.0.batch(damage).await.unwrap().await.unwrap();
+            }
+        }
+        // The second client's message also survives a run in which it does not connect.
+        for id in ["a", "b"] {
+            let server = TestServer::with_disk(persistent_config(), &disk).await;
+            let mut reader = Client::connect(server.addr, persistent_options(id)).await;
+            assert_eq!(reader.session_present(), tables.len() == 1);
+            reader.copies(1, b"kept").await;
+            reader.ping().await;
+            server.stop().await;
+        }
+        assert_eq!(disk.0.scan(Table::Body.all(), 1).await.unwrap(), []);
+    }
 }
 
 #[tokio::test]

@@ -36,6 +36,9 @@ use crate::weida::extension::shorten;
 pub(super) type GroupId = u64;
 /// The only group of a plain queue.
 pub(super) const SHARED_GROUP: GroupId = 0;
+/// The subscription that holds the messages of those whose records were lost. It has no filter and
+/// no consumer, and expires like any other.
+const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
 
 /// How long a full subscription may settle nothing and still make the others wait.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -83,6 +86,8 @@ pub(super) struct QueueState {
     /// Full subscriptions that got a message while none of theirs could be dropped. They are
     /// trimmed when that message is committed.
     overfull: BTreeSet<GroupId>,
+    /// Whether the restoring has found that a subscription is missing.
+    has_lost_subscription: bool,
     is_store_failing: bool,
     /// Whether a message was refused since `has_room` was last set.
     has_refused: bool,
@@ -106,6 +111,7 @@ impl QueueState {
             unsaved: BTreeSet::new(),
             save_waiters: Vec::new(),
             overfull: BTreeSet::new(),
+            has_lost_subscription: false,
             is_store_failing: false,
             has_refused: false,
             has_room: false,
@@ -129,14 +135,32 @@ impl QueueState {
                 holders += 1;
             }
         }
+        // The missing subscription may also have held the later messages that others hold.
+        self.has_lost_subscription |= holders == 0;
+        if self.has_lost_subscription {
+            let group = self.groups.entry(UNCLAIMED_GROUP);
+            let group = group.or_insert_with(|| Group::unclaimed(received_at));
+            if group.ready.insert(seq) {
+                group.add(size);
+                holders += 1;
+                self.unsaved.insert(UNCLAIMED_GROUP);
+            }
+        }
         self.log.restore(seq, &topic, size, holders, received_at);
     }
 
-    /// Ends the restoring.
-    pub(super) fn restored(&mut self) {
+    /// Records that a stored subscription is unreadable, so that all messages are kept for it.
+    pub(super) const fn subscription_lost(&mut self) {
+        self.has_lost_subscription = true;
+    }
+
+    /// Ends the restoring, and returns the number of messages that are kept for lost subscriptions.
+    pub(super) fn restored(&mut self) -> u64 {
         for group in self.groups.values_mut() {
             group.ready.retain(|seq| self.log.row(*seq).is_some());
         }
+        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
+        unclaimed.map_or(0, |group| group.messages)
     }
 
     /// Adds a message to all groups that match it, or to none.

@@ -49,8 +49,11 @@ impl Queue {
     async fn load(&self) {
         let subscriptions = self.retry(|| self.store.subscriptions()).await;
         self.update(|state, now| {
-            for (id, row) in subscriptions {
-                state.restore_subscription(id, row, now);
+            for subscription in subscriptions {
+                match subscription {
+                    Some((id, row)) => state.restore_subscription(id, row, now),
+                    None => state.subscription_lost(),
+                }
             }
         });
         self.subscriptions.send_replace(());
@@ -60,7 +63,16 @@ impl Queue {
             let page = self.retry(read).await;
             let mut state = self.state.lock();
             let Some((last, _)) = page.last() else {
-                return state.restored();
+                let messages = state.restored();
+                if messages > 0 {
+                    warn!(
+                        code = "QUE006",
+                        path = &*self.path,
+                        messages,
+                        "keeping the messages of an unknown subscription for new subscriptions"
+                    );
+                }
+                return;
             };
             from = last + 1;
             let now = Instant::now();

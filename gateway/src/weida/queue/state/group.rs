@@ -73,6 +73,21 @@ impl Group {
         }
     }
 
+    /// Returns a subscription that no key owns and no new message matches.
+    pub(super) fn unclaimed(now: Instant) -> Self {
+        Self {
+            owner: Some(Owner {
+                key: Fingerprint::from_bytes([0; 32]),
+                name: "(unknown)".to_owned(),
+                absent: Duration::ZERO,
+                saved_absent: Duration::ZERO,
+                is_synced: false,
+            }),
+            filters: Vec::new(),
+            ..Self::shared(now)
+        }
+    }
+
     /// Returns whether the filter that applied when the message arrived matches its topic.
     pub(super) fn matches(&self, seq: u64, topic: &str) -> bool {
         let mut filters = self.filters.iter().rev();

@@ -79,9 +79,13 @@ impl Log {
     /// Adds a message that is in the store.
     pub(super) fn restore(&mut self, seq: u64, topic: &str, size: u32, holders: u32, at: Instant) {
         self.skip_to(seq + 1);
-        match holders {
-            0 => self.released.push(seq),
-            _ => self.insert(seq, topic, size, holders, at),
+        self.insert(seq, topic, size, holders, at);
+    }
+
+    /// Adds a holder to each message from `from` on that `hold` accepts.
+    pub(super) fn hold_from(&mut self, from: u64, mut hold: impl FnMut(u64, &Row) -> bool) {
+        for (seq, row) in self.rows.range_mut(from..) {
+            row.holders += u32::from(hold(*seq, row));
         }
     }
 

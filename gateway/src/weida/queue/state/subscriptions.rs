@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weida_core::Fingerprint;
 
 use super::group::{Group, Owner};
-use super::{GroupId, QueueState, SHARED_GROUP};
+use super::{GroupId, QueueState, SHARED_GROUP, UNCLAIMED_GROUP};
 use crate::persistence::SubscriptionRow;
 use crate::topology::{QueueInfo, QueueKind};
 
@@ -53,6 +53,8 @@ impl QueueState {
 
     /// Creates or resumes a subscription. A changed filter applies to later messages. If the
     /// subscription is not synced yet, also returns the signal for that.
+    ///
+    /// A new subscription may be one whose record was lost, so it starts at the unclaimed messages.
     pub(in crate::weida::queue) fn register(
         &mut self,
         key: Fingerprint,
@@ -63,19 +65,33 @@ impl QueueState {
         let groups = self.groups.iter();
         let owners = groups.filter_map(|(id, group)| Some((*id, group.owner.as_ref()?)));
         let own = owners.filter(|(_, owner)| owner.key == key);
+        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
+        let subscriptions = self.groups.len() - usize::from(unclaimed.is_some());
+        let first_unclaimed = unclaimed.and_then(|group| group.ready.first().copied());
         let id = match own.clone().find(|(_, owner)| owner.name == name) {
             Some((id, _)) => id,
             None if own.count() >= MAX_PER_KEY => return Err(RegisterError::KeyFull),
-            None if self.groups.len() >= self.limits.max_subscriptions => {
+            None if subscriptions >= self.limits.max_subscriptions => {
                 return Err(RegisterError::PathFull);
             }
-            None => rand::random_range(SHARED_GROUP + 1..GroupId::MAX),
+            None => rand::random_range(SHARED_GROUP + 1..UNCLAIMED_GROUP),
         };
         let next_seq = self.log.next_seq;
-        let group = self.groups.entry(id).or_insert_with(|| Group {
-            filters: Vec::new(),
-            cursor: next_seq,
-            ..Group::shared(now)
+        let group = self.groups.entry(id).or_insert_with(|| {
+            let cursor = first_unclaimed.unwrap_or(next_seq);
+            let mut group = Group {
+                filters: vec![(cursor, filter.to_owned())],
+                cursor,
+                ..Group::shared(now)
+            };
+            self.log.hold_from(cursor, |seq, row| {
+                let matches = group.matches(seq, &row.topic);
+                if matches {
+                    group.add(row.size);
+                }
+                matches
+            });
+            group
         });
         let is_changed = group.filters.last().is_none_or(|(_, last)| last != filter);
         if is_changed {

@@ -332,3 +332,34 @@ fn subscriptions_are_bounded_per_key_and_per_path() {
     assert_eq!(register(1, 999), Some(RegisterError::PathFull));
     assert_eq!(register(0, 0), None);
 }
+
+#[test]
+fn messages_of_a_lost_subscription_wait_for_its_return() {
+    // If another subscription holds all messages, only the unreadable row shows the loss.
+    for has_other in [false, true] {
+        let mut queue = Fixture::new(true);
+        queue.state.limits.max_subscriptions = 1 + usize::from(has_other);
+        let other = has_other.then(|| queue.register(2, "other", ""));
+        if has_other {
+            queue.state.subscription_lost();
+        }
+        (0..3).for_each(|seq| queue.state.restore(seq, "a", 2, queue.now));
+        assert_eq!(queue.state.restored(), 3);
+        let limits = queue.state.limits;
+        if let Some(other) = other {
+            queue.state.purge(other);
+        }
+        assert!(queue.state.log.released.is_empty());
+
+        let mut queue = queue.restart(0..3);
+        queue.state.set_limits(limits);
+        let id = queue.register(1, "lost", "a");
+        queue.send("a", 1);
+        let consumer = queue.attach(id, 1, "", 9);
+        assert_eq!(queue.receive(consumer), [0, 1, 2, 3]);
+        assert_eq!(queue.state.delete(UNCLAIMED_GROUP), Some(3));
+        assert!(queue.state.log.released.is_empty());
+        queue.state.delete(id);
+        assert_eq!(queue.state.size().0, u64::from(has_other));
+    }
+}
