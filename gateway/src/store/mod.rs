@@ -75,8 +75,8 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
 )]
 fn is_state(key: &[u8], value: &[u8]) -> bool {
     match key.first() {
-        // Labels, bans and clocks; durable subscriptions.
-        Some(b'!' | b'M' | b'Y') => true,
+        // Labels, bans and clocks; the records of routes; durable subscriptions.
+        Some(b'!' | b'M' | b'L' | b'Y') => true,
         // AMQP links and stream positions; the forwarded keys of NATS buckets.
         Some(b'T' | b'O' | b'N') => true,
         // MQTT sessions with their subscriptions, wills, QoS 2 state and retained values.

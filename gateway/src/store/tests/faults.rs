@@ -71,7 +71,7 @@ async fn flipped_bit_costs_one_row() {
 #[tokio::test]
 async fn flipped_bit_in_state_costs_nothing() {
     let row = |table: &u8| (vec![*table; 17], vec![!*table; 40]);
-    let mut rows = Vec::from_iter(b"!MYTONSCFWIEV".iter().map(row));
+    let mut rows = Vec::from_iter(b"!MLYTONSCFWIEV".iter().map(row));
     #[cfg(feature = "mqtt")]
     for table in *b"QG" {
         use weida_mqtt::store::rows::{QueueBody, QueueRow, encode_row};
