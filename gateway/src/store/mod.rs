@@ -65,29 +65,24 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
+/// The size of the largest queue entry that only refers to its message. A message that is this small
+/// may be corrected too, and is then checked against the checksum of its own record.
+const MAX_REFERENCE_BYTES: usize = 48;
+
 /// Returns whether a row is state that other rows depend on, and not a message.
 ///
 /// The log corrects a flipped bit in such a row, because losing it could cost a whole backlog. A
 /// message keeps the full strength of its checksum, so that no altered payload is delivered.
-#[cfg_attr(
-    not(feature = "mqtt"),
-    expect(unused_variables, reason = "only MQTT has mixed tables")
-)]
-fn is_state(key: &[u8], value: &[u8]) -> bool {
+const fn is_state(key: &[u8], value: &[u8]) -> bool {
     match key.first() {
         // Labels, bans and clocks; the records of routes; durable subscriptions.
         Some(b'!' | b'M' | b'L' | b'Y') => true,
-        // AMQP links and stream positions; the forwarded keys of NATS buckets.
+        // Durable links, stream positions and the forwarded keys of buckets.
         Some(b'T' | b'O' | b'N') => true,
-        // MQTT sessions with their subscriptions, wills, QoS 2 state and retained values.
+        // Sessions with their subscriptions, wills, packet IDs and retained values.
         Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'E' | b'V') => true,
-        // An entry of an MQTT queue contains its message or refers to it.
-        #[cfg(feature = "mqtt")]
-        Some(b'Q' | b'G') => {
-            use weida_mqtt::store::rows::{QueueBody, QueueRow, decode_row};
-            let row = decode_row::<QueueRow<'_>>(key, value);
-            row.is_ok_and(|row| !matches!(row.body, QueueBody::Own(_)))
-        }
+        // An entry of a session's queue contains its message or refers to it.
+        Some(b'Q' | b'G') => value.len() <= MAX_REFERENCE_BYTES,
         _ => false,
     }
 }

@@ -71,20 +71,7 @@ async fn flipped_bit_costs_one_row() {
 #[tokio::test]
 async fn flipped_bit_in_state_costs_nothing() {
     let row = |table: &u8| (vec![*table; 17], vec![!*table; 40]);
-    let mut rows = Vec::from_iter(b"!MLYTONSCFWIEV".iter().map(row));
-    #[cfg(feature = "mqtt")]
-    for table in *b"QG" {
-        use weida_mqtt::store::rows::{QueueBody, QueueRow, encode_row};
-        let reference = QueueRow {
-            qos: 1,
-            retain: false,
-            subscription_ids: Vec::new(),
-            share: None,
-            body: QueueBody::Shared(1),
-        };
-        let key = vec![table; 17];
-        rows.push((key.clone(), encode_row(&key, &reference).into()));
-    }
+    let rows = Vec::from_iter(b"!MLYTONSCFWIEVQG".iter().map(row));
     let mut medium = SimulatedMedium::default();
     let store = medium.open().unwrap();
     let batch = (rows.iter().cloned()).fold(Batch::new(), |batch, row| batch.put(row.0, row.1));
