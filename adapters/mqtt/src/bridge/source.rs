@@ -766,9 +766,12 @@ impl BrokerSources {
         !self.is_unused() && !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
     }
 
-    /// Returns whether the connection has no route that reads, and awaits no replies.
+    /// Returns whether no route reads the connection or can dead-letter its backlog, and it awaits no
+    /// replies.
     pub(crate) fn is_unused(&self) -> bool {
-        self.sources.is_empty() && self.by_subscription.is_empty()
+        self.by_subscription.is_empty()
+            && !self.sources.iter().any(|source| source.subscribes)
+            && self.orphan_route().is_none()
     }
 
     /// Returns whether no message or request is in progress.

@@ -454,7 +454,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             return;
         }
         self.subscribed = true;
-        self.session.handover.subscribed.cancel();
+        if self.subscriber.refused().next().is_none() {
+            self.session.handover.subscribed.cancel();
+        }
         for filter in self.subscriber.refused() {
             self.session.filters.refused(filter);
         }

@@ -94,7 +94,7 @@ fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
 /// sessions have subscribed, so that a topic that changes sessions always has a subscription.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
-    /// Cancelled once the broker has answered this session's subscriptions.
+    /// Cancelled once the broker has granted this session's subscriptions.
     pub(super) subscribed: CancellationToken,
     /// The same for the other sessions that have new filters.
     others: Vec<CancellationToken>,

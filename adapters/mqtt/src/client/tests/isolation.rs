@@ -21,7 +21,7 @@ fn default_broker() -> Broker {
 }
 
 /// Parses routes such as `"up:a/#,b/#>1! alarms:c/#>2"`: name, filters and destination. `!` marks
-/// a route that spills, and `=` one that reads what a sink writes.
+/// a route that spills, `=` one that reads what a sink writes, and `?` one with QoS 0.
 fn sources(text: &str) -> Vec<BrokerSource> {
     let parse = |text: &str| {
         let (name, rest) = text.split_once(':').unwrap();
@@ -34,7 +34,7 @@ fn sources(text: &str) -> Vec<BrokerSource> {
             destination: rest[..1].parse().unwrap(),
             spills: rest.contains('!'),
             needs_sink_session: rest.contains('='),
-            ..source(name, "#", 1)
+            ..source(name, "#", u8::from(!rest.contains('?')))
         }
     };
     text.split_whitespace().map(parse).collect()
@@ -276,6 +276,23 @@ async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
     assert_eq!(added.seen(), 1);
     assert_eq!(load_stored_broker(&store).await.sessions.len(), 2);
     fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_that_no_route_can_dead_letter_stays_at_the_broker() {
+    let store = store_with_sessions("p:a>1 s:b>2!").await;
+    let (mut fixture, _probes) = start(&store, "p:a>1?").await;
+    let mut peers = [
+        fixture.accept_connection(true).await,
+        fixture.accept_connection(true).await,
+    ];
+    peers.sort_by_key(|peer| peer.connect.as_ref().unwrap().client_id.as_str() == SECOND);
+    let [_first, mut second] = peers;
+    confirm_unsubscribe(&mut second).await;
+    let publish = peer::publish("b", "queued", QoS::AtLeastOnce, 1);
+    second.write(&Packet::Publish(publish)).await;
+    second.expect_idle().await;
+    fixture.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
