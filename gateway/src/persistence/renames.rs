@@ -78,9 +78,20 @@ impl RouteRecords {
     ) -> Vec<(String, String)> {
         let state = &mut *self.state.lock();
         let (records, mut moves) = (&mut state.records, Vec::new());
+        // The interrupted moves whose new route no longer runs.
+        let mut stranded = BTreeMap::new();
         if !std::mem::replace(&mut state.has_started, true) {
             for (name, record) in &mut *records {
                 let successor = record.successor.take();
+                let is_gone = |new: &String| !running.contains_key(new);
+                if !configured.contains(&**name) {
+                    stranded.extend(
+                        successor
+                            .clone()
+                            .filter(is_gone)
+                            .map(|new| (name.clone(), new)),
+                    );
+                }
                 record.successor = successor.filter(|new| running.contains_key(new));
                 let interrupted = record.successor.clone().map(|new| (name.clone(), new));
                 moves.extend(interrupted.filter(|_| !running.contains_key(name)));
@@ -96,8 +107,14 @@ impl RouteRecords {
             .filter(|(name, record)| !configured.contains(&***name) && record.successor.is_none())
             .map(|(name, record)| (name.clone(), record.digest))
             .collect();
+        stranded.retain(|old, new| removed.contains_key(new) && removed.remove(old).is_some());
         moves.extend(take_pairs(&mut removed, &mut added, |digest| digest.keys));
         moves.extend(take_pairs(&mut removed, &mut added, |digest| digest.ends));
+        // They have the oldest messages, so they follow the moves of their new routes.
+        for (old, between) in stranded {
+            let next = moves.iter().find(|(from, _)| *from == between);
+            moves.extend(next.cloned().map(|(_, new)| (old, new)));
+        }
 
         for record in records.values_mut() {
             record.is_active = false;
@@ -231,6 +248,7 @@ mod tests {
             (&["a1x", "c1y d1z"], ""),
             // A move that has not finished continues.
             (&["a1x", "c1x", "c2y"], "a>c"),
+            (&["a1x", "b1x", "c1x"], "a>c b>c"),
         ] {
             let (disk, mut moves) = (FaultyStore::new(), String::new());
             for routes in configurations {
