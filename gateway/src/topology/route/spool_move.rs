@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 use weida_bridge::engine::{SpoolContents, SpoolLock};
 use weida_bridge::{BoxFuture, StoreError};
@@ -18,6 +18,8 @@ use crate::persistence::RouteStorage;
 
 /// How long a route may take to write its messages in memory to its spool.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before a move continues after the store has rejected a write.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A move that waits for its turn at the new route.
 pub(super) struct SpoolMove {
@@ -34,6 +36,15 @@ enum MoveError {
     Store(#[from] StoreError),
     #[error("the messages in memory could not be written to the spool")]
     NotUnloaded(#[from] tokio::time::error::Elapsed),
+}
+
+impl MoveError {
+    const fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Store(StoreError::DiskFull { .. } | StoreError::Io(_))
+        )
+    }
 }
 
 impl Orphan {
@@ -89,8 +100,13 @@ impl RouteShared {
             // If this route is renamed in turn, its own move waits for this one.
             let _exclusive = self.orphan_lock.lock().await;
             if let (Some(orphan), Some(lock)) = (orphan.await, lock) {
-                if let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
+                // Giving up would let the new route's messages overtake the rest.
+                while let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
                     warn!(code = "RTE017", route = %old.engine.id(), %error, "failed to move a spool");
+                    if !error.is_temporary() {
+                        break;
+                    }
+                    sleep(RETRY_DELAY).await;
                 }
                 drop(lock);
                 orphan.forget_damaged().await;

@@ -1,9 +1,10 @@
 //! Tests of the stored messages of a route that is not running.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use weida_bridge::{ConnectionState, Envelope, Outcome, Topic, WEIDA};
 
 use super::{SPILL, TestRoute, open_persistence};
@@ -53,6 +54,20 @@ async fn message_in_flight_is_sent_again_after_the_moved_ones() {
     new.send("t", [4]).await;
     assert_eq!(new.sink.recv_many(&mut Vec::new(), 1).await, Some(1));
     old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+    assert_eq!(new.complete_all(Outcome::Receipt).await, [1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_waits_for_room_on_a_full_disk() {
+    let disk = FaultyStore::new();
+    let (persistence, old) = orphaned_route(&disk).await;
+    let mut new = TestRoute::new(&persistence, "new", "");
+    disk.set_full(true);
+    old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+    new.send("t", [4]).await;
+    assert_eq!(new.complete_all(Outcome::Receipt).await, [0; 0]);
+    disk.set_full(false);
+    sleep(Duration::from_secs(3)).await;
     assert_eq!(new.complete_all(Outcome::Receipt).await, [1, 2, 3, 4]);
 }
 
