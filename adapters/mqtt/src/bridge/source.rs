@@ -214,9 +214,11 @@ impl BrokerRouteSource {
 
     /// Returns whether this source's messages must not overtake those of the retired source.
     fn follows(&self, retired: &Self) -> bool {
-        let route = &self.config.route;
+        let (route, old) = (&self.config.route, &retired.config);
+        let is_renamed =
+            || self.config.destination == old.destination && self.config.filters == old.filters;
         retired.recall != Recall::No
-            && route.id == retired.config.route.id
+            && (route.id == old.route.id || is_renamed())
             && self.defers_acks
             && !route.is_request
     }

@@ -72,20 +72,24 @@ async fn reload_changes_routes_and_keeps_the_session() {
 
 #[tokio::test(start_paused = true)]
 async fn message_in_flight_during_a_reload_is_not_overtaken() {
-    for outcome in [Outcome::Receipt, Outcome::Unavailable] {
+    for (outcome, name) in [
+        (Outcome::Receipt, "one"),
+        (Outcome::Unavailable, "one"),
+        (Outcome::Unavailable, "renamed"),
+    ] {
         let route_table = MemoryRouteTable::new();
         let old = route_table.add_ingress("one", outcome.clone());
         old.hold();
-        let sources = || vec![source("one", "a/#", 1)];
-        let mut fixture = Fixture::start(broker(), route_table.clone(), sources(), Vec::new());
+        let sources = |name| vec![source(name, "a/#", 1)];
+        let mut fixture = Fixture::start(broker(), route_table.clone(), sources("one"), Vec::new());
         let mut peer = fixture.accept_connection(false).await;
         peer.expect_idle().await;
         peer.publish("a/1", "first", QoS::AtLeastOnce, 1).await;
         peer.expect_idle().await;
         assert_eq!(old.held(), 1);
 
-        let new = route_table.add_ingress("one", Outcome::Receipt);
-        fixture.reload(sources(), Vec::new(), &[]);
+        let new = route_table.add_ingress(name, Outcome::Receipt);
+        fixture.reload(sources(name), Vec::new(), &[]);
         assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
         let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
