@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use weida_bridge::config::Time;
+use weida_bridge::config::{Secret, Time};
 use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
 use weida_testkit::{TcpRelay, eventually};
@@ -97,7 +97,7 @@ pub(crate) async fn permissions_and_password_changes_take_effect(rabbit: &Rabbit
     std::fs::write(&password, "old").unwrap();
     let mut restricted = broker(&rabbit.url());
     restricted.common.username = Some("narrow".into());
-    restricted.password_file = Some(password.path().to_owned());
+    restricted.common.password = Some(Secret::from_file(password.path()));
     let route_table = MemoryRouteTable::new();
     let open = route_table.add_ingress("open", Outcome::Receipt);
     route_table.add_ingress(queue, Outcome::Receipt);
