@@ -97,6 +97,8 @@ pub(crate) struct Session {
     persistent: AtomicBool,
     /// Whether the will is stored although the session is not durable.
     has_stored_will: AtomicBool,
+    /// Whether the store lost the subscriptions, and the client has yet to get Session Present = 0.
+    pub(crate) has_lost_subscriptions: AtomicBool,
 }
 
 /// A session's most recent connection and its permissions.
@@ -138,6 +140,7 @@ impl Session {
             acl_changed: AtomicBool::new(false),
             persistent: AtomicBool::new(false),
             has_stored_will: AtomicBool::new(false),
+            has_lost_subscriptions: AtomicBool::new(false),
         }
     }
 

@@ -154,26 +154,25 @@ fn is_expired(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
 }
 
 impl<I: PublishHandlerFactory> ServerContext<I> {
-    /// Restores the queue of a client whose session row was lost. Returns whether it has one.
-    pub(super) fn claim_ownerless_queue(self: &Arc<Self>, login: &ClientLogin) -> bool {
+    /// Restores the queue of a client whose session row was lost, if it has one.
+    pub(super) fn claim_ownerless_queue(self: &Arc<Self>, login: &ClientLogin) {
         // The lock makes a second connection of the client wait for the restored session.
         let mut ownerless = self.sessions.ownerless.lock();
         if ownerless.is_empty() || !self.persists_sessions() {
-            return false;
+            return;
         }
         let key = self.session_key(login);
         if self.sessions.contains(&self.table_key(&key)) {
-            return false;
+            return;
         }
         let Some(mut stored) = ownerless.remove(&StoredKey::of(&key)) else {
-            return false;
+            return;
         };
         stored.row.client_id = key.client_id.to_string().into();
         // `left_at` is 0, so the session's expiry starts now.
         let clock = |millis| Instant::now() + Duration::from_millis(millis);
         let revoked = &mut RevokedCounts::default();
-        self.restore(stored, login.identity.clone(), &clock, revoked)
-            .is_some()
+        self.restore(stored, login.identity.clone(), &clock, revoked);
     }
 
     /// Restores one session, without the subscriptions and messages that the ACL no longer allows.
@@ -196,12 +195,15 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         }
         let login = self.client_login(identity, (*row.client_id).into(), None);
         let key = self.session_key(&login);
-        let session = self.sessions.new_session(
+        let mut session = self.sessions.new_session(
             &self.table_key(&key),
             &key,
             &self.session_settings(login.identity.principal()),
             Some(QueueId::Session(stored.key)),
         );
+        // After a crash, the row has the flag even if the client has subscribed again.
+        session.has_lost_subscriptions =
+            (row.has_lost_subscriptions && stored.filters.is_empty()).into();
         // If no ACL rule admits the client, the session gets no permissions and receives nothing.
         let access = self.permissions_of(&login).unwrap_or_default();
         let info = self.connection_info(login, access, None);

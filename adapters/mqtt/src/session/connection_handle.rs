@@ -142,6 +142,7 @@ impl ConnectionHandle {
             login: self.login(),
             expiry_secs,
             disconnected,
+            has_lost_subscriptions: self.session.has_lost_subscriptions.load(Ordering::Relaxed),
         }
     }
 

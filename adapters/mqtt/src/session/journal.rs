@@ -313,6 +313,7 @@ pub(crate) struct SessionRecord<'a> {
     pub(crate) expiry_secs: u32,
     /// For an offline client: the disconnect time and the first sequence number that was not sent.
     pub(crate) disconnected: Option<(Instant, u64)>,
+    pub(crate) has_lost_subscriptions: bool,
 }
 
 /// A journal that persists nothing.

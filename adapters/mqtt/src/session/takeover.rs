@@ -127,6 +127,9 @@ impl SessionGuard {
     /// Confirms the connection, which cancels the session's previous expiry and delayed will.
     pub(crate) fn confirm(&mut self) {
         self.state = GuardState::Confirmed;
+        // Without Session Present, the client subscribes again.
+        let is_lost = &self.client_handle.session().has_lost_subscriptions;
+        self.resumed &= !is_lost.swap(false, Ordering::Relaxed);
     }
 }
 

@@ -86,6 +86,7 @@ impl BrokerRows {
             expiry_secs: u32::MAX,
             left_at: None,
             sent: None,
+            has_lost_subscriptions: false,
         };
         let value = encode_row(&key, &row);
         self.writer.put(key, Some(value), AwaitedBy::Session, false);

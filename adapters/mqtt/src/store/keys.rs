@@ -8,6 +8,7 @@
 //! W K                will               R H(group) topic   retained message
 //! M name             store metadata     X key              quarantined row
 //! C K                spare of `S K`     E id u128          QoS 2 message from another shard
+//! C K H(filter)      spare of `F K H(filter)`
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -59,8 +60,8 @@ pub enum QueueId {
 pub enum Table {
     /// Messages that several copies share.
     Body = b'B',
-    /// Spare copies of the session rows. All other rows of a session are useless without that one.
-    SpareSession = b'C',
+    /// Spare copies of the session and subscription rows, whose loss would cost intact messages.
+    Spare = b'C',
     /// QoS 2 messages from other shards of a cluster that may be sent again.
     Exchange = b'E',
     /// Subscriptions.
@@ -107,11 +108,21 @@ pub fn session(session: StoredKey) -> Bytes {
     Table::Session.key(&[&session.0])
 }
 
-/// Returns the key of the spare copy, if `key` is that of a session.
+/// Returns the key of the spare copy, if `key` is that of a session or subscription.
 #[must_use]
 pub fn spare_of(key: &[u8]) -> Option<Bytes> {
-    let session = owner_of(key).filter(|_| key[0] == Table::Session as u8)?;
-    Some(Table::SpareSession.key(&[&session.0]))
+    let (&table, rest) = owner_of(key).and(key.split_first())?;
+    let has_spare = table == Table::Session as u8 || table == Table::Filter as u8;
+    has_spare.then(|| Table::Spare.key(&[rest]))
+}
+
+/// Returns the key of the row that a key of table `C` is the spare copy of.
+pub(super) fn original_of(spare: &[u8]) -> Bytes {
+    let rest = spare.get(1..).unwrap_or_default();
+    match rest.len() == size_of::<StoredKey>() {
+        true => Table::Session.key(&[rest]),
+        false => Table::Filter.key(&[rest]),
+    }
 }
 
 /// Returns the key of a subscription.

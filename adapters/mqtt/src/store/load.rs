@@ -1,7 +1,7 @@
 //! Loads the MQTT state from the store. Unreadable rows are quarantined and do not affect other
 //! rows.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use super::keys::{self, QueueId, StoredKey, Table};
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, ReceivedRow,
-    SessionRow, WillRow, decode_row,
+    SessionRow, WillRow, decode_row, encode_row,
 };
 use super::writer::{StoreWriter, is_out_of_space};
 use crate::codec::{Publish, QoS, SubscriptionId};
@@ -29,6 +29,8 @@ use crate::session::{
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
+/// Missing spare copies per write.
+const SPARES_PER_BATCH: usize = 1024;
 
 /// The MQTT state that was read from a store.
 #[derive(Debug)]
@@ -137,6 +139,7 @@ impl LoadedStore {
         let mut scanner = StoreScanner {
             store: &*store,
             batch: Batch::new(),
+            missing_spares: Vec::new(),
             quarantined: 0,
             orphaned_ids: HashMap::new(),
         };
@@ -213,6 +216,7 @@ impl LoadedStore {
 struct StoreScanner<'a> {
     store: &'a dyn Store,
     batch: Batch,
+    missing_spares: Vec<(Bytes, Bytes)>,
     quarantined: usize,
     orphaned_ids: HashMap<StoredKey, Vec<StoredPacketId>>,
 }
@@ -262,28 +266,34 @@ impl StoreScanner<'_> {
         Ok(record.and_then(|record| decode_row(&key, &record).ok()))
     }
 
-    /// Returns the session rows, and restores the missing ones from their spare copies.
-    async fn session_rows(&mut self) -> Result<HashMap<Bytes, SessionRow<'static>>, StoreError> {
-        let mut rows: HashMap<_, _> = self.table(Table::Session).await?.into_iter().collect();
-        let mut range = Table::SpareSession.all();
+    /// Returns the rows of a table that has spare copies, and restores the missing rows from them.
+    /// Also returns the keys of the rows that have a readable spare.
+    async fn table_with_spares<T: DeserializeOwned>(
+        &mut self,
+        table: Table,
+    ) -> Result<(BTreeMap<Bytes, T>, HashSet<Bytes>), StoreError> {
+        let mut rows: BTreeMap<_, _> = self.table(table).await?.into_iter().collect();
+        let (mut range, mut with_spare) = (Table::Spare.all(), HashSet::new());
         loop {
             let spares = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let Some((last, _)) = spares.last() else {
-                return Ok(rows);
+                return Ok((rows, with_spare));
             };
             range = range.after(last);
             for (spare, record) in spares {
-                let key = keys::owner_of(&spare).map(keys::session);
-                let Some(key) = key.filter(|key| !rows.contains_key(key)) else {
+                let key = keys::original_of(&spare);
+                if key[0] != table as u8 {
+                    continue;
+                }
+                let Ok(row) = decode_row(&key, &record) else {
+                    self.batch.push(Write::Delete(spare));
                     continue;
                 };
-                match decode_row(&key, &record) {
-                    Ok(row) => {
-                        self.batch.push(Write::Put(key.clone(), record));
-                        rows.insert(key, row);
-                    }
-                    Err(_) => self.batch.push(Write::Delete(spare)),
-                }
+                rows.entry(key.clone()).or_insert_with(|| {
+                    self.batch.push(Write::Put(key.clone(), record));
+                    row
+                });
+                with_spare.insert(key);
             }
         }
     }
@@ -294,18 +304,31 @@ impl StoreScanner<'_> {
         stopped_at: u64,
     ) -> Result<HashMap<StoredKey, StoredSession>, StoreError> {
         let mut sessions = HashMap::new();
-        for (key, row) in self.session_rows().await? {
+        // A session's spare needs no repair, because every connection writes it again.
+        let (rows, _) = self
+            .table_with_spares::<SessionRow<'static>>(Table::Session)
+            .await?;
+        for (key, row) in rows {
             let Some(key) = keys::owner_of(&key) else {
                 continue;
             };
             let left_at = row.left_at.unwrap_or(stopped_at);
             sessions.insert(key, StoredSession::new(key, row, left_at));
         }
-        for (key, row) in self.table::<FilterRow>(Table::Filter).await? {
-            match keys::owner_of(&key).and_then(|owner| sessions.get_mut(&owner)) {
-                Some(session) => session.filters.push(row),
-                None => self.batch.push(Write::Delete(key)),
+        let (rows, with_spare) = self.table_with_spares::<FilterRow>(Table::Filter).await?;
+        for (key, row) in rows {
+            let spare = keys::spare_of(&key);
+            let session = keys::owner_of(&key).and_then(|owner| sessions.get_mut(&owner));
+            let Some(session) = session else {
+                for key in spare.into_iter().chain([key]) {
+                    self.batch.push(Write::Delete(key));
+                }
+                continue;
+            };
+            if let Some(spare) = spare.filter(|_| !with_spare.contains(&key)) {
+                self.missing_spares.push((spare, encode_row(&key, &row)));
             }
+            session.filters.push(row);
         }
         for (key, row) in self.table::<ReceivedRow>(Table::Received).await? {
             let (Some(owner), Some(packet_id)) = (keys::owner_of(&key), keys::packet_id_of(&key))
@@ -380,14 +403,21 @@ impl StoreScanner<'_> {
                 "quarantined unreadable session records"
             );
         }
-        if self.batch.is_empty() {
-            return Ok(());
+        let spares = self.missing_spares.chunks(SPARES_PER_BATCH).map(|spares| {
+            let spares = spares.iter().cloned();
+            spares.fold(Batch::new(), |batch, (key, record)| batch.put(key, record))
+        });
+        let mut batches = vec![self.batch];
+        batches.extend(spares);
+        batches.retain(|batch| !batch.is_empty());
+        for batch in batches {
+            match async { self.store.batch(batch).await?.await }.await {
+                // The sessions must drain first. A later start cleans up.
+                Err(error) if is_out_of_space(&error) => break,
+                written => written?,
+            }
         }
-        match async { self.store.batch(self.batch).await?.await }.await {
-            // The sessions must drain first. A later start cleans up.
-            Err(error) if is_out_of_space(&error) => Ok(()),
-            written => written,
-        }
+        Ok(())
     }
 }
 
@@ -429,6 +459,7 @@ impl CopyLoader<'_> {
             let row = SessionRow {
                 expiry_secs: NEVER_EXPIRES,
                 sent: Some(0),
+                has_lost_subscriptions: true,
                 ..SessionRow::default()
             };
             let ownerless = self.ownerless.entry(owner);

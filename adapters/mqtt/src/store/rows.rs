@@ -77,6 +77,9 @@ pub struct SessionRow<'a> {
     /// First sequence number that was not sent; `None` while connected.
     #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<u64>,
+    /// Whether the subscriptions were lost, and the client has yet to get Session Present = 0.
+    #[serde(rename = "s", default, skip_serializing_if = "is_false")]
+    pub has_lost_subscriptions: bool,
 }
 
 /// A subscription.

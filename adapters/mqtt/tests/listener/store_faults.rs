@@ -365,12 +365,82 @@ async fn clock_set_forward_expires_no_session() {
     );
 }
 
+async fn destroy_rows(disk: &Disk, table: Table) {
+    for (key, _) in disk.0.scan(table.all(), 9).await.unwrap() {
+        let damage = Batch::new().put(key, "damaged");
+        disk.0.batch(damage).await.unwrap().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn subscription_survives_the_loss_of_either_copy() {
+    let disk = Disk::new();
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    for filter in ["x", "old"] {
+        reader.subscribe(filter, QOS1).await;
+    }
+    reader.send(&unsubscribe("old")).await;
+    assert!(matches!(reader.next().await, Some(Packet::Unsuback(_))));
+    server.stop().await;
+    // Each start writes the lost copy again.
+    for table in [Table::Filter, Table::Spare, Table::Filter] {
+        destroy_rows(&disk, table).await;
+        let server = TestServer::with_disk(persistent_config(), &disk).await;
+        let mut writer = server.client("p").await;
+        let unmatched = writer.publish_acked("old", b"").await;
+        assert_eq!(unmatched, ReasonCode::NoMatchingSubscribers);
+        assert_eq!(writer.publish_acked("x", b"new").await, ReasonCode::Success);
+        let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+        assert!(reader.session_present());
+        reader.copies(1, b"new").await;
+        reader.ping().await;
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn lost_subscriptions_are_reported_after_a_refused_connection_and_a_restart() {
+    for restarts in [false, true] {
+        let (disk, mut config) = (Disk::new(), persistent_config());
+        config.listeners[0].common.handshake_timeout = Some(Time::new(1000));
+        let server = TestServer::with_disk(config.clone(), &disk).await;
+        let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+        reader.subscribe("x", QOS1).await;
+        drop(reader);
+        server.wait_offline(1).await;
+        server.client("p").await.publish_acked("x", b"kept").await;
+        server.stop().await;
+        for table in [Table::Session, Table::Spare] {
+            destroy_rows(&disk, table).await;
+        }
+        let mut server = TestServer::with_disk(config.clone(), &disk).await;
+        server.fail_disk();
+        let refused = Client::try_connect(server.addr, persistent_options("r")).await;
+        assert_eq!(
+            refused.connack_reason(),
+            Some(ReasonCode::ServerUnavailable)
+        );
+        server.restore_disk();
+        eventually("the store has recovered", || {
+            weida_bridge::Component::is_persisting(&server.handle)
+        })
+        .await;
+        if restarts {
+            server.stop().await;
+            server = TestServer::with_disk(config, &disk).await;
+        }
+        let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+        assert!(!reader.session_present(), "restarts: {restarts}");
+        reader.copies(1, b"kept").await;
+        let reader = Client::connect(server.addr, persistent_options("r")).await;
+        assert!(reader.session_present());
+    }
+}
+
 #[tokio::test]
 async fn destroyed_session_rows_cost_no_queued_message() {
-    for tables in [
-        &[Table::Session][..],
-        &[Table::Session, Table::SpareSession],
-    ] {
+    for tables in [&[Table::Session][..], &[Table::Session, Table::Spare]] {
         let disk = Disk::new();
         let server = TestServer::with_disk(persistent_config(), &disk).await;
         for id in ["a", "b"] {
@@ -381,10 +451,7 @@ async fn destroyed_session_rows_cost_no_queued_message() {
         server.client("p").await.publish_acked("x", b"kept").await;
         server.stop().await;
         for table in tables {
-            for (key, _) in disk.0.scan(table.all(), 9).await.unwrap() {
-                let damage = Batch::new().put(key, "damaged");
-                disk.0.batch(damage).await.unwrap().await.unwrap();
-            }
+            destroy_rows(&disk, *table).await;
         }
         // The second client's message also survives a run in which it does not connect.
         for id in ["a", "b"] {
@@ -485,14 +552,14 @@ async fn sessions_of_a_removed_listener_group_expire() {
     .await;
     config.listeners[0].options.mqtt.group = "renamed".into();
     TestServer::with_disk(config, &disk).await.stop().await;
-    for table in [
-        Table::Session,
-        Table::SpareSession,
-        Table::Filter,
-        Table::Queue,
+    for (table, count) in [
+        (Table::Session, 1),
+        (Table::Spare, 2),
+        (Table::Filter, 1),
+        (Table::Queue, 1),
     ] {
         let rows = disk.0.scan(table.all(), 9).await.unwrap();
-        assert_eq!(rows.len(), 1, "{table:?}");
+        assert_eq!(rows.len(), count, "{table:?}");
     }
 }
 

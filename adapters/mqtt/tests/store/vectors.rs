@@ -63,6 +63,7 @@ fn session_row_encoding_is_stable() {
         expiry_secs: 3600,
         left_at: Some(1_767_225_600_000),
         sent: Some(258),
+        has_lost_subscriptions: false,
     };
     assert_encoding(
         &keys::session(session()),

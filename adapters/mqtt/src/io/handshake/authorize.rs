@@ -97,7 +97,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 "will ignored: the ACL does not allow its topic"
             );
         }
-        let has_lost_subscriptions = server.claim_ownerless_queue(&login);
+        server.claim_ownerless_queue(&login);
         let key = server.session_key(&login);
         let table_key = server.table_key(&key);
         let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
@@ -158,8 +158,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         // A full store commits the token without writing the session.
         check_store()?;
         session_guard.confirm();
-        // Without Session Present, the client subscribes again.
-        session_guard.resumed &= !has_lost_subscriptions;
         Ok(AcquiredSession {
             session_guard,
             assigned_id,

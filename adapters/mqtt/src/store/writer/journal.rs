@@ -47,6 +47,7 @@ impl Journal for StoreWriter {
             expiry_secs: record.expiry_secs,
             left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
             sent: record.disconnected.map(|(_, sent)| sent),
+            has_lost_subscriptions: record.has_lost_subscriptions,
         };
         let value = encode_row(&key, &row);
         if record.disconnected.is_some() {
