@@ -18,7 +18,7 @@ use crate::client::{
     Broker, BrokerMetrics, BrokerSink, BrokerSource, Disposition, SubscriptionSpec,
     SubscriptionStatus, Subscriptions, subscription_id,
 };
-use crate::codec::{Publish, QoS, SubscriptionId};
+use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter};
 use crate::config::QosCap;
 use crate::state::NegotiatedParams;
 
@@ -27,13 +27,21 @@ use crate::state::NegotiatedParams;
 pub(crate) struct RouteAssignment {
     pub(crate) sources: Vec<BrokerSource>,
     pub(crate) sinks: Vec<BrokerSink>,
-    /// The sources that are assigned to the broker's other connections, with only the filters that
-    /// are new there.
-    pub(crate) other_sources: Vec<BrokerSource>,
+    pub(crate) other_sources: Vec<OtherSource>,
     /// Whether `sources` have a filter that is new to this connection's session.
     pub(crate) has_new_filters: bool,
     /// The routes that a reload left unchanged. They keep their existing source and sink handles.
     pub(crate) unchanged: Vec<RouteId>,
+}
+
+/// A source that is assigned to another connection to the same broker.
+#[derive(Debug)]
+pub(crate) struct OtherSource {
+    /// The source, with only the filters that are new to its session.
+    pub(crate) config: BrokerSource,
+    /// Its older filters. An earlier reload or start may have moved them there from this session,
+    /// which then still has their backlog.
+    pub(crate) moved_filters: Vec<TopicFilter>,
 }
 
 /// The sources, sinks and open requests of one connection.
@@ -70,13 +78,18 @@ impl BrokerEndpoints {
                 filter,
                 qos: QoS::AtLeastOnce,
             })));
-        let assigned = routes.sources.into_iter().map(|config| (config, true));
-        let others = routes.other_sources.into_iter();
-        let mut sources = Vec::new();
-        for (config, subscribes) in assigned.chain(others.map(|config| (config, false))) {
+        let source_handle = |config: &BrokerSource| {
             let id = &config.route.id;
-            let handle = cx.source(id).map_err(|error| route_error(id, error))?;
-            sources.push(BrokerRouteSource::new(config, handle, subscribes));
+            cx.source(id).map_err(|error| route_error(id, error))
+        };
+        let mut sources = Vec::new();
+        for config in routes.sources {
+            let handle = source_handle(&config)?;
+            sources.push(BrokerRouteSource::new(config, handle));
+        }
+        for other in routes.other_sources {
+            let handle = source_handle(&other.config)?;
+            sources.push(BrokerRouteSource::elsewhere(other, handle));
         }
         let has_sinks = !routes.sinks.is_empty();
         let mut sinks = Vec::new();

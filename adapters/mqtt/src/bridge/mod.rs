@@ -34,7 +34,7 @@ mod settle;
 mod sink;
 mod source;
 
-pub(crate) use broker::{BrokerEndpoints, RouteAssignment};
+pub(crate) use broker::{BrokerEndpoints, OtherSource, RouteAssignment};
 pub(crate) use egress::{Egress, EgressShared, OVERDUE_AFTER};
 pub(crate) use held::HeldValuesRow;
 pub(crate) use ingress::{IngressRoutes, RouteSource};

@@ -28,6 +28,7 @@ use weida_bridge::{
 
 use self::filters::SourceFilters;
 use self::resync::{Forwarding, SourceResync};
+use super::broker::OtherSource;
 use super::headers::{HeaderCache, MappedProperties};
 use super::names::{TopicCache, VIA};
 use super::replies::{RequestRoutes, Requester};
@@ -161,6 +162,8 @@ pub(super) struct BrokerRouteSource {
     /// Whether a message is acknowledged to the broker only after the route has finished with it.
     defers_acks: bool,
     filters: SourceFilters,
+    /// See [`OtherSource::moved_filters`].
+    moved_filters: SourceFilters,
     resync: SourceResync,
     topics: TopicCache,
     headers: HeaderCache,
@@ -177,13 +180,14 @@ pub(super) struct BrokerRouteSource {
 }
 
 impl BrokerRouteSource {
-    pub(super) fn new(config: BrokerSource, handle: SourceHandle, subscribes: bool) -> Self {
+    pub(super) fn new(config: BrokerSource, handle: SourceHandle) -> Self {
         Self {
+            moved_filters: SourceFilters::new(&[]),
             filters: SourceFilters::new(&config.filters),
             resync: SourceResync::new(&config, &handle),
             config,
             handle,
-            subscribes,
+            subscribes: true,
             defers_acks: false,
             topics: TopicCache::default(),
             headers: HeaderCache::default(),
@@ -194,6 +198,15 @@ impl BrokerRouteSource {
             state: None,
             requesters: FxHashMap::default(),
             next_request: 0,
+        }
+    }
+
+    /// Creates the source of a route that subscribes on another connection.
+    pub(super) fn elsewhere(other: OtherSource, handle: SourceHandle) -> Self {
+        Self {
+            subscribes: false,
+            moved_filters: SourceFilters::new(&other.moved_filters),
+            ..Self::new(other.config, handle)
         }
     }
 
@@ -586,6 +599,7 @@ impl BrokerSources {
     /// its Subscription Identifiers. If no route has one of these subscriptions any more, the
     /// broker queued the copy before the routes were edited. It then goes to every route that
     /// matches the topic, except those that were subscribed at the time and so have their own copy.
+    /// It also goes to a route that now has the same filter in another session.
     ///
     /// Returns whether a route skips this copy because it receives another copy for another of its
     /// filters.
@@ -597,11 +611,22 @@ impl BrokerSources {
         );
         let filters = |index: usize| &self.sources[index].filters;
         let matching = (0..self.sources.len()).filter(|index| filters(*index).matches(topic));
+        let moved = |id: Option<SubscriptionId>| {
+            let sources = self.sources.iter().enumerate();
+            sources.filter_map(move |(index, source)| {
+                let is_match = match id {
+                    Some(id) => source.moved_filters.accepts_copy(id, publish).is_some(),
+                    None => source.moved_filters.matches(topic),
+                };
+                is_match.then_some(index)
+            })
+        };
         let mut is_duplicate = false;
         for id in ids {
             let Some(routes) = self.by_subscription.get(id) else {
                 let has_no_copy = |index: &usize| !filters(*index).has_outlived(*id, topic);
-                self.matches.extend(matching.clone().filter(has_no_copy));
+                self.matches
+                    .extend(matching.clone().filter(has_no_copy).chain(moved(Some(*id))));
                 continue;
             };
             for &index in routes {
@@ -612,15 +637,16 @@ impl BrokerSources {
                 }
             }
         }
-        if ids.len() > 1 {
-            self.matches.sort_unstable();
-            self.matches.dedup();
-        } else if ids.is_empty() {
+        if ids.is_empty() {
             let subscribes = |index: &usize| self.sources[*index].subscribes;
             self.matches.extend(matching.clone().filter(subscribes));
             if self.matches.is_empty() {
-                self.matches.extend(matching);
+                self.matches.extend(matching.chain(moved(None)));
             }
+        }
+        if self.matches.len() > 1 {
+            self.matches.sort_unstable();
+            self.matches.dedup();
         }
         is_duplicate
     }

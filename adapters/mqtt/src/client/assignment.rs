@@ -18,7 +18,7 @@ use weida_bridge::GatewayId;
 use weida_bridge::adapter::ComponentError;
 
 use super::config::{Broker, BrokerSource, ClientConfig};
-use crate::bridge::{REPLY_PREFIX, RouteAssignment};
+use crate::bridge::{OtherSource, REPLY_PREFIX, RouteAssignment};
 use crate::codec::{ClientId, TopicFilter};
 use crate::config::{VersionChoice, intersects};
 use crate::store::StoredSession;
@@ -157,22 +157,40 @@ impl SessionAssignment {
             routes[index % self.configured].sinks.push(sink.clone());
         }
         let previous = std::mem::take(&mut self.subscriptions);
-        for (index, (source, owner)) in config.sources.iter().zip(owners).enumerate() {
-            // The route's own session has the backlog of the filters that it already had. For the
-            // others, any session may have one under a filter that has been removed.
-            let mut newcomer = source.clone();
-            if previous_sessions[index] == Some(owner) {
-                newcomer.filters.retain(|filter| {
-                    let mut previous = previous.iter();
-                    !previous.any(|old| old.session == owner && old.filter == *filter)
-                });
-            }
-            routes[owner].has_new_filters |= !newcomer.filters.is_empty();
+        let is_kept = |old: &RouteSubscription| {
+            let mut sources = config.sources.iter().zip(&owners);
+            sources.any(|(source, owner)| {
+                *owner == old.session && source.filters.contains(&old.filter)
+            })
+        };
+        let removed: Vec<_> = previous.iter().filter(|old| !is_kept(old)).collect();
+        for (index, (source, &owner)) in config.sources.iter().zip(&owners).enumerate() {
+            // For a new filter, any session may have a backlog under a filter that has been removed.
+            let is_established = |filter: &TopicFilter| {
+                let mut previous = previous.iter();
+                previous_sessions[index] == Some(owner)
+                    && previous.any(|old| old.session == owner && old.filter == *filter)
+            };
+            let mut config = source.clone();
+            let established: Vec<_> = (config.filters)
+                .extract_if(.., |filter| is_established(filter))
+                .collect();
+            routes[owner].has_new_filters |= !config.filters.is_empty();
             for (session, routes) in routes.iter_mut().enumerate() {
-                match session == owner {
-                    true => routes.sources.push(source.clone()),
-                    false => routes.other_sources.push(newcomer.clone()),
+                if session == owner {
+                    routes.sources.push(source.clone());
+                    continue;
                 }
+                // The route has its own copies for a subscription that existed beside its filter.
+                let has_copies = |filter: &TopicFilter| {
+                    let mut removed = removed.iter().filter(|old| old.session == session);
+                    removed.any(|old| intersects(old.filter.pattern(), filter.pattern()))
+                };
+                let moved = established.iter().filter(|filter| !has_copies(filter));
+                routes.other_sources.push(OtherSource {
+                    config: config.clone(),
+                    moved_filters: moved.cloned().collect(),
+                });
             }
             let filters = source.filters.iter();
             self.subscriptions

@@ -12,7 +12,7 @@ use weida_bridge::adapter::ComponentError;
 use weida_bridge::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
-use super::config::{Broker, BrokerSink, BrokerSource, ClientConfig};
+use super::config::{Broker, BrokerSource, ClientConfig};
 use super::connection::ConnectionSetup;
 use super::connector::MqttClient;
 use super::metrics::BrokerMetrics;
@@ -45,8 +45,14 @@ impl Update {
         unchanged: &[RouteId],
     ) -> Result<Vec<Self>, ComponentError> {
         let sessions = assignment.assign(config)?;
-        let subscribing: Vec<_> = (sessions.iter())
-            .map(|routes| routes.has_new_filters.then(CancellationToken::new))
+        let successors: Vec<_> = (sessions.iter())
+            .map(|routes| Successor {
+                subscribed: CancellationToken::new(),
+                has_new_filters: routes.has_new_filters,
+                filters: (routes.sources.iter())
+                    .flat_map(|source| source.filters.iter().cloned())
+                    .collect(),
+            })
             .collect();
         let mut updates = Vec::new();
         for (number, mut routes) in sessions.into_iter().enumerate() {
@@ -58,15 +64,16 @@ impl Update {
             if number > 0 && mqtt.notification_topic.is_some() {
                 mqtt.notifications = Some(false);
             }
-            let mut others = subscribing.clone();
+            let mut others = successors.clone();
             let handover = Handover {
-                subscribed: others.swap_remove(number).unwrap_or_default(),
-                others: others.into_iter().flatten().collect(),
+                subscribed: others.swap_remove(number).subscribed,
+                others,
                 is_spare: number >= assignment.configured && routes.sources.is_empty(),
             };
-            let has_persistent_routes = needs_session(&routes.sources, &routes.sinks);
-            let may_have_backlog =
-                routes.sources.is_empty() || needs_session(&routes.other_sources, &[]);
+            let has_persistent_routes = routes.sources.iter().any(is_reliable)
+                || routes.sinks.iter().any(|sink| sink.to.qos.get() > 0);
+            let may_have_backlog = routes.sources.is_empty()
+                || (routes.other_sources.iter()).any(|other| is_reliable(&other.config));
             routes.unchanged = unchanged.to_vec();
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, metrics, number, routes)?;
@@ -84,10 +91,8 @@ impl Update {
     }
 }
 
-/// Returns whether a route needs more than QoS 0 at the broker.
-fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
-    let is_reliable = |source: &BrokerSource| source.route.delivery == DeliveryClass::AtLeastOnce;
-    sources.iter().any(is_reliable) || sinks.iter().any(|sink| sink.to.qos.get() > 0)
+fn is_reliable(source: &BrokerSource) -> bool {
+    source.route.delivery == DeliveryClass::AtLeastOnce
 }
 
 /// The state with which a session gives up its subscriptions. It unsubscribes only after the other
@@ -96,10 +101,18 @@ fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> bool {
 pub(super) struct Handover {
     /// Cancelled once the broker has granted this session's subscriptions.
     pub(super) subscribed: CancellationToken,
-    /// The same for the other sessions that have new filters.
-    others: Vec<CancellationToken>,
+    others: Vec<Successor>,
     /// Whether this is an added session without routes, which ends once it is drained.
     pub(super) is_spare: bool,
+}
+
+/// A session that may take over topics from another one.
+#[derive(Debug, Clone)]
+struct Successor {
+    /// See [`Handover::subscribed`].
+    subscribed: CancellationToken,
+    has_new_filters: bool,
+    filters: Arc<[TopicFilter]>,
 }
 
 impl Handover {
@@ -108,10 +121,16 @@ impl Handover {
         &self,
         stale: &mut Vec<TopicFilter>,
     ) -> Option<BoxFuture<'static, Vec<TopicFilter>>> {
-        if self.others.is_empty() || stale.is_empty() {
+        // A filter is new only until the next reload or start, even if the broker has refused it.
+        let takes_over = |other: &&Successor| {
+            other.has_new_filters || stale.iter().any(|filter| other.filters.contains(filter))
+        };
+        let others = self.others.iter().filter(takes_over);
+        let others: Vec<_> = others.map(|other| other.subscribed.clone()).collect();
+        if others.is_empty() || stale.is_empty() {
             return None;
         }
-        let (others, stale) = (self.others.clone(), std::mem::take(stale));
+        let stale = std::mem::take(stale);
         Some(Box::pin(async move {
             for subscribed in others {
                 subscribed.cancelled().await;

@@ -311,6 +311,79 @@ async fn filter_that_changes_sessions_keeps_its_backlog_and_is_never_unsubscribe
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_of_a_moved_filter_reaches_its_route_after_a_restart_and_a_reload() {
+    let store = store_with_sessions("p:a>1 s:b>2!").await;
+    let (mut fixture, _probes) = start(&store, "p:a,b>1").await;
+    let [mut first, mut second] = accept_both(&mut fixture, true).await;
+    first.expect_idle().await;
+    confirm_unsubscribe(&mut second).await;
+    second.expect_idle().await;
+    fixture.kill().await;
+
+    let (mut fixture, probes) = start(&store, "p:a,b>1").await;
+    let mut peers = accept_both(&mut fixture, true).await;
+    deliver(&mut peers[1], "b", "b").await;
+    assert_eq!(probes[0].seen(), 1);
+    reload(&fixture, "p:a,b>1", &["p"]);
+    drop(peers);
+    let [_first, mut second] = accept_both(&mut fixture, true).await;
+    deliver(&mut second, "b", "b").await;
+    // Some brokers have no Subscription Identifiers.
+    second.publish("b", "queued", QoS::AtLeastOnce, 2).await;
+    assert!(matches!(second.next().await, Some(Packet::PubAck(_))));
+    assert_eq!(
+        (probes[0].seen(), fixture.route_table.dead_letters().len()),
+        (3, 0)
+    );
+    // The backlog of another filter still has no route.
+    deliver(&mut second, "#", "b").await;
+    assert_eq!(
+        (probes[0].seen(), fixture.route_table.dead_letters().len()),
+        (3, 1)
+    );
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_removed_route_is_not_repeated_to_a_route_with_the_same_filter() {
+    let store = store_with_sessions("p:a>1 s:a>2!").await;
+    let (mut fixture, probes) = start(&store, "p:a>1").await;
+    let [_first, mut second] = accept_both(&mut fixture, true).await;
+    deliver(&mut second, "a", "a").await;
+    assert_eq!(
+        (probes[0].seen(), fixture.route_table.dead_letters().len()),
+        (0, 1)
+    );
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn moved_filter_stays_in_its_old_session_while_the_broker_refuses_the_new_subscription() {
+    let store = store_with_sessions("p:a>1 s:b>2!").await;
+    for is_restarted in [false, true] {
+        let (mut fixture, probes) = start(&store, "p:a,b>1").await;
+        let [mut first, mut second] = accept_both(&mut fixture, true).await;
+        for code in [ReasonCode::from_code(1).unwrap(), ReasonCode::QuotaExceeded] {
+            let subscribe = first.expect_subscribe().await;
+            first.suback(&subscribe, vec![code]).await;
+        }
+        second.expect_idle().await;
+        deliver(&mut second, "b", "b").await;
+        assert_eq!(probes[0].seen(), 1);
+        if is_restarted {
+            let refused_at = Instant::now();
+            tokio::select! {
+                packet = first.next() => panic!("unexpected {packet:?}"),
+                () = confirm_unsubscribe(&mut second) => {}
+            }
+            assert!(refused_at.elapsed() > Duration::from_secs(59));
+            assert_eq!(subscribed(&mut first).await, ["a", "b", "b"]);
+        }
+        fixture.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_store_leaves_no_subscription_in_two_sessions() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let (mut fixture, probes) = start(&store, "s:b>2! p:a>1").await;
