@@ -70,7 +70,6 @@ pub enum Retry {
     /// The configured backoff, capped at this duration.
     AtMost(Duration),
     /// A backoff from 30 seconds to 10 minutes, so that a wrong password does not lock an account.
-    /// A `reconnect.max` other than the default limits it.
     Slow,
     /// Exactly this delay.
     After(Duration),

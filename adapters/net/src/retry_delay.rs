@@ -25,15 +25,10 @@ pub(crate) struct RetryDelays {
 
 impl RetryDelays {
     pub(crate) fn new(settings: Reconnect) -> Self {
-        // The operator's own maximum also limits the slow series.
-        let slow_max = match settings.max == Reconnect::default().max {
-            true => SLOW_MAX,
-            false => settings.max.min(SLOW_MAX),
-        };
         Self {
             settings,
             normal: Backoff::from(settings),
-            slow: Backoff::new(SLOW_MIN.min(slow_max), slow_max, settings.jitter),
+            slow: Backoff::new(SLOW_MIN, SLOW_MAX, settings.jitter),
         }
     }
 

@@ -183,20 +183,6 @@ async fn overlapping_routes_get_one_copy_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn configured_maximum_limits_the_delay_after_a_rejected_login() {
-    let mut broker = broker();
-    broker.reconnect.max = Duration::from_millis(500);
-    let mut fixture = Fixture::start(broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
-    let start = Instant::now();
-    for millis in [0, 500, 1000] {
-        let (_, mut peer) = fixture.next_dial().await;
-        assert_eq!(start.elapsed().as_millis(), millis);
-        peer.refuse(ReasonCode::BadUserNameOrPassword).await;
-    }
-    fixture.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn rejected_login_is_reported_and_retried_slowly() {
     let mut fixture = Fixture::start(broker(), MemoryRouteTable::new(), Vec::new(), Vec::new());
     let (_, mut peer) = fixture.next_dial().await;
