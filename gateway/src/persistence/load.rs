@@ -17,7 +17,7 @@ use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
 use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
-use super::renames::RouteRecords;
+use super::renames::{RouteRecords, route_name};
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, Row, decode_row};
 use super::spool::Spool;
@@ -338,7 +338,7 @@ impl Persistence {
                 (recovered.spool.messages, recovered.dead_letters.rows.len());
             let is_disabled = disabled
                 .iter()
-                .any(|config| config.route.id.as_str() == recovered.route);
+                .any(|config| config.route.id.as_str() == route_name(&recovered.route));
             Self::warn_orphans(&recovered.route, is_disabled, messages, dead_letter_count);
         }
     }

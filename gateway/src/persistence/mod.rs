@@ -20,7 +20,7 @@ pub use self::load::Persistence;
 pub(crate) use self::dead_letter::DeadLetterUsage;
 #[cfg(feature = "weida")]
 pub(crate) use self::queue::{QueueStore, SubscriptionRow};
-pub(crate) use self::renames::RouteDigest;
+pub(crate) use self::renames::{RouteDigest, route_name};
 pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
 pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::storage::{RouteStorage, StorageSettings};

@@ -1,5 +1,9 @@
 //! A stored record of each route, by which a renamed route finds its messages and an interrupted
 //! move is continued.
+//!
+//! A route stores its messages under its *spool name*. That is the route's name, unless another
+//! route had that name just before, as when two names are swapped. The spool name is then `NAME~1`,
+//! `NAME~2` and so on, which turns the change into ordinary renames. This module uses spool names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +31,23 @@ struct RouteRecord {
     is_active: bool,
     /// The route to which its messages are being moved.
     successor: Option<String>,
+}
+
+impl RouteRecord {
+    fn has_ends(&self, other: &RouteDigest) -> bool {
+        self.digest.ends == other.ends
+    }
+}
+
+/// Returns the name of the route that `spool` belongs to.
+pub(crate) fn route_name(spool: &str) -> &str {
+    split_generation(spool).0
+}
+
+fn split_generation(spool: &str) -> (&str, u32) {
+    let parts = spool.rsplit_once('~');
+    let parts = parts.and_then(|(route, generation)| Some((route, generation.parse().ok()?)));
+    parts.unwrap_or((spool, 0))
 }
 
 /// The records of all routes that are running or may have stored messages.
@@ -64,6 +85,59 @@ impl RouteRecords {
         })
     }
 
+    /// Returns the spool name of each of the configured `routes`, by route name. Only a route that
+    /// will run here has a digest. `stored` names the spools without a route that have messages.
+    ///
+    /// A route whose ends change keeps its spool, unless it passes its ends on to another route or
+    /// takes over those of another route.
+    pub(crate) fn spool_names<'a>(
+        &self,
+        routes: &BTreeMap<&'a str, Option<RouteDigest>>,
+        stored: &BTreeSet<String>,
+    ) -> BTreeMap<&'a str, String> {
+        let records = &self.state.lock().records;
+        let mut by_route = BTreeMap::<_, Vec<_>>::new();
+        let mut left_ends = BTreeSet::new();
+        for (spool, record) in records {
+            let (route, generation) = split_generation(spool);
+            let earlier = by_route.entry(route).or_default();
+            earlier.push((generation, spool, record));
+            let stays = |new: &Option<RouteDigest>| new.is_none_or(|new| record.has_ends(&new));
+            if (record.is_active || stored.contains(spool)) && !routes.get(route).is_some_and(stays)
+            {
+                left_ends.insert(record.digest.ends);
+            }
+        }
+        let earlier = |route| by_route.get(route).into_iter().flatten();
+        let current = |route, new: &Option<RouteDigest>| {
+            earlier(route).max_by_key(|(generation, _, record)| {
+                let is_same = new.is_some_and(|new| record.has_ends(&new));
+                (is_same, record.is_active, *generation)
+            })
+        };
+        let new_ends = routes.iter().filter_map(|(&route, digest)| {
+            let new = (*digest)?;
+            let is_new = current(route, digest).is_none_or(|(.., old)| !old.has_ends(&new));
+            is_new.then_some(new.ends)
+        });
+        let new_ends: BTreeSet<_> = new_ends.collect();
+        let names = routes.iter().map(|(&route, digest)| {
+            let Some((_, spool, old)) = current(route, digest) else {
+                return (route, route.to_owned());
+            };
+            let is_other_route = digest.is_some_and(|new| {
+                !old.has_ends(&new)
+                    && (new_ends.contains(&old.digest.ends) || left_ends.contains(&new.ends))
+            });
+            let generations = earlier(route).map(|(generation, ..)| generation + 1);
+            match generations.max().filter(|_| is_other_route) {
+                Some(generation) => (route, format!("{route}~{generation}")),
+                None => (route, (*spool).clone()),
+            }
+        });
+        names.collect()
+    }
+
     /// Records the `running` routes of a configuration, and returns the moves that must start, each
     /// as the old and the new name. `configured` also names the routes that do not run here, and
     /// `stored` those that have messages.
@@ -98,7 +172,8 @@ impl RouteRecords {
             }
         }
         records.retain(|name, record| {
-            record.is_active || record.successor.is_some() || stored.contains(name)
+            let is_in_use = configured.contains(&**name) || stored.contains(name);
+            record.is_active || record.successor.is_some() || is_in_use
         });
         let was_active = |name: &str| records.get(name).is_some_and(|record| record.is_active);
         let mut added = running.clone();
@@ -220,12 +295,17 @@ mod tests {
             ends: route_hash(&route[1..2]),
             keys: route_hash(&route[1..]),
         };
-        let running = routes.split_whitespace();
-        let running = running.filter(|route| route.starts_with(char::is_lowercase));
-        let running = running.map(|route| (route[..1].to_owned(), digest(route)));
         let lower = routes.to_lowercase();
-        let configured = lower.split_whitespace().map(|route| &route[..1]).collect();
+        let routes = routes.split_whitespace().zip(lower.split_whitespace());
+        let routes =
+            routes.map(|(route, lower)| (&lower[..1], (route == lower).then(|| digest(route))));
+        let routes: BTreeMap<_, _> = routes.collect();
         let stored = ["a", "b"].map(str::to_owned).into();
+        let spools = records.spool_names(&routes, &stored);
+        let running = routes.iter();
+        let running =
+            running.filter_map(|(route, digest)| Some((spools[route].clone(), (*digest)?)));
+        let configured = spools.values().map(String::as_str).collect();
         let moves = records.activate(&running.collect(), &configured, &stored);
         records.save().await.unwrap();
         let moves = moves.iter().map(|(old, new)| format!("{old}>{new}"));
@@ -249,6 +329,16 @@ mod tests {
             // A move that has not finished continues.
             (&["a1x", "c1x", "c2y"], "a>c"),
             (&["a1x", "b1x", "c1x"], "a>c b>c"),
+            // A name passes to another route.
+            (&["a1x b2x", "b1x a2x"], "a>b~1 b>a~1"),
+            (&["a1x b2x", "b1x c2x"], "a>b~1 b>c"),
+            (&["a1x", "c1x a2x"], "a>c"),
+            (&["a1x b2x", "b1x"], "a>b~1"),
+            (&["a1x b2x", "b1x a2x", "b1x a2x"], "a>b~1 b>a~1"),
+            (&["a1x b2x", "b1x a2x", "a1x b2x"], "a~1>b b~1>a"),
+            // A route that only gets other ends keeps its spool.
+            (&["a1x b2x", "a3x b2x"], ""),
+            (&["a1x b2x", "a2y b2x"], ""),
         ] {
             let (disk, mut moves) = (FaultyStore::new(), String::new());
             for routes in configurations {

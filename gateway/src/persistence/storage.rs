@@ -14,7 +14,7 @@ use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::history::ReplayHistory;
-use super::renames::RouteRecords;
+use super::renames::{RouteRecords, route_name};
 use super::route_store::ScopedStore;
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
@@ -141,7 +141,7 @@ impl RouteStorage {
             dead_letter: Some(Box::new(DeadLetterInfo {
                 reason: dead_letter.cause,
                 attempts: dead_letter.attempts,
-                route: self.store.route.clone(),
+                route: route_name(self.store.route.as_str()).into(),
             })),
             expires_at: None,
             redeliverable: true,

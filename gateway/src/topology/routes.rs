@@ -33,9 +33,9 @@ use super::route::forward::{ForwardContext, service_name};
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
-use crate::persistence::Persistence;
 #[cfg(feature = "weida")]
 use crate::persistence::QueueStore;
+use crate::persistence::{Persistence, route_name};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
@@ -70,24 +70,24 @@ pub(super) struct RouteRegistry {
 /// The settings of a route whose change requires another engine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct EngineKey {
-    id: RouteId,
+    spool_name: RouteId,
     is_request: bool,
     is_forwarded: bool,
 }
 
 impl EngineKey {
-    fn of(config: &RouteConfig) -> Self {
+    fn of(config: &RouteConfig, spool_name: RouteId) -> Self {
         Self {
-            id: config.route.id.clone(),
+            spool_name,
             is_request: config.route.is_request,
             is_forwarded: config.is_forwarded,
         }
     }
 
-    /// Returns the key of the engine that owns the spool `id`.
-    const fn with_spool(id: RouteId) -> Self {
+    /// Returns the key of the engine that owns a spool.
+    const fn with_spool(spool_name: RouteId) -> Self {
         Self {
-            id,
+            spool_name,
             is_request: false,
             is_forwarded: false,
         }
@@ -105,6 +105,8 @@ struct KnownRoute {
 pub(super) struct RouteSet {
     routes: Vec<Arc<RouteHandle>>,
     by_id: HashMap<RouteId, usize>,
+    /// Includes the disabled routes. Empty without a store.
+    spool_names: HashMap<RouteId, RouteId>,
 }
 
 impl RouteSet {
@@ -185,11 +187,12 @@ impl RouteRegistry {
         let table = self.active.load();
         let persistence = self.persistence.as_deref();
         let mut spools = persistence.map_or_else(Vec::new, Persistence::unopened_spools);
-        for (EngineKey { id, .. }, known) in self.known.lock().iter() {
-            let active = table.get(id).map(|route| route.shared());
+        for (EngineKey { spool_name, .. }, known) in self.known.lock().iter() {
+            let active = table.get(&route_name(spool_name.as_str()).into());
+            let active = active.map(|route| route.shared());
             if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
                 let messages = known.route.stored_messages();
-                spools.extend((messages > 0).then(|| (id.to_string(), messages)));
+                spools.extend((messages > 0).then(|| (spool_name.to_string(), messages)));
             }
         }
         spools.sort_unstable();
@@ -203,14 +206,19 @@ impl RouteRegistry {
         rebuilt_routes: &HashSet<RouteId>,
     ) -> Arc<RouteSet> {
         let active = self.active.load();
-        let mut table = RouteSet::default();
+        let mut table = RouteSet {
+            spool_names: self.spool_names(config),
+            ..RouteSet::default()
+        };
         for route in &config.routes {
             let id = &route.route.id;
             let unchanged = active.get(id).filter(|_| !rebuilt_routes.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
+            let spool_name = table.spool_names.get(id).unwrap_or(id).clone();
+            let new_handle = || self.new_handle(route, spool_name);
             table
                 .routes
-                .push(unchanged.cloned().unwrap_or_else(|| self.new_handle(route)));
+                .push(unchanged.cloned().unwrap_or_else(new_handle));
         }
         Arc::new(table)
     }
@@ -228,14 +236,14 @@ impl RouteRegistry {
         let persistence = self.persistence.as_deref().filter(|_| !key.is_forwarded);
         let mut known = self.known.lock();
         let known = known.entry(key).or_insert_with_key(|key| KnownRoute {
-            route: RouteShared::new(&key.id, key.is_request, persistence),
+            route: RouteShared::new(&key.spool_name, key.is_request, persistence),
             is_started: false,
         });
         Arc::clone(&known.route)
     }
 
-    fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
-        let shared = self.shared(EngineKey::of(config));
+    fn new_handle(&self, config: &RouteConfig, spool_name: RouteId) -> Arc<RouteHandle> {
+        let shared = self.shared(EngineKey::of(config, spool_name));
         let tenant = config.route.tenant.as_ref();
         let rate = tenant
             .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
@@ -267,9 +275,10 @@ impl RouteRegistry {
     ) -> DrainingRoutes {
         let forwarding = self.forwarding(stop_components);
         let before = self.active.swap(Arc::clone(&table));
-        // A route that moves to or from shard 0 counts as removed and added.
+        // A route that moves to or from shard 0, or gets another spool, counts as removed and added.
         let counterpart = |routes: &RouteSet, route: &RouteHandle| {
             let other = routes.get(route.id()).cloned();
+            let other = other.filter(|other| other.spool_name() == route.spool_name());
             other.filter(|other| other.config().is_forwarded == route.config().is_forwarded)
         };
         let is_removed = |old: &&Arc<RouteHandle>| counterpart(&table, old).is_none();
@@ -279,7 +288,7 @@ impl RouteRegistry {
                 false => self.update_dependent_state(route, config, &table),
             }
         }
-        self.start_moves(config, &table, tasks);
+        self.start_moves(&table, tasks);
         for route in table.all() {
             route.shared().set_stopped(false);
             let old = counterpart(&before, route);
@@ -301,7 +310,8 @@ impl RouteRegistry {
             // A route that changes between requests and one-way messages gets a new engine, so its
             // old engine drains like a removed route.
             let next = counterpart(&table, old);
-            let has_moved = next.is_none() && table.get(old.id()).is_some();
+            let has_same_spool = |new: &Arc<RouteHandle>| new.spool_name() == old.spool_name();
+            let has_moved = next.is_none() && table.get(old.id()).is_some_and(has_same_spool);
             if next
                 .as_ref()
                 .is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared()))
@@ -316,7 +326,7 @@ impl RouteRegistry {
             removed.push(Arc::downgrade(old));
             let mut disabled = config.disabled_routes.iter();
             let is_disabled = disabled.any(|config| config.route.id == *old.id());
-            let is_renamed = self.successor(old.id().as_str()).is_some();
+            let is_renamed = self.successor(old.spool_name().as_str()).is_some();
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
@@ -351,7 +361,7 @@ impl RouteRegistry {
     ) {
         let (config, shared) = (route.config(), Arc::clone(route.shared()));
         let mut known = self.known.lock();
-        let known = known.get_mut(&EngineKey::of(config));
+        let known = known.get_mut(&EngineKey::of(config, route.spool_name().clone()));
         if known.is_none_or(|known| std::mem::replace(&mut known.is_started, true)) {
             return;
         }
@@ -373,7 +383,7 @@ impl RouteRegistry {
     fn update_dependent_state(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
         let id = route.id();
         if let Some(persistence) = &self.persistence {
-            persistence.set_tenant(id, route.config().route.tenant.as_ref());
+            persistence.set_tenant(route.spool_name(), route.config().route.tenant.as_ref());
         }
         let forwards = route.config().dead_letter_to == DeadLetterTo::Route;
         let dead_letter_route = table.get(&RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}")));
@@ -421,7 +431,12 @@ async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
 fn warn_orphan(route: &RouteHandle, is_disabled: bool) {
     let messages = route.engine().counters().spooled;
     let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
-    Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
+    Persistence::warn_orphans(
+        route.spool_name().as_str(),
+        is_disabled,
+        messages,
+        dead_letters,
+    );
 }
 
 /// The routes that are draining because a reload removed them or replaced their engine.

@@ -79,6 +79,34 @@ fn renamed_route_takes_over_its_stored_messages() {
     }
 }
 
+#[test]
+fn stored_messages_follow_their_route_when_its_name_is_reused() {
+    for restarts in [false, true] {
+        let (mut gateway, socket) = with_stored_messages();
+        let old = "name = 'out'";
+        let new = "name = 'out'\nfrom = { listener = 'mqtt', filter = 'other' }\n\
+                   to = { broker = 'b', topic = 'wrong' }\n[[route]]\nname = 'new'";
+        if restarts {
+            gateway.stop();
+            gateway.edit(old, new);
+            gateway.start();
+        } else {
+            gateway.reload_with(old, new);
+        }
+        wait_until(|| gateway.get("routes/new")["dead_letters"] == 1);
+        assert_eq!(gateway.get("routes/out")["dead_letters"], 0);
+
+        gateway.stop();
+        discard_backlog(&socket);
+        gateway.start();
+        let mut broker = accept_mqtt(&socket);
+        for _ in 0..3 {
+            assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
+        }
+        assert_eq!(gateway.stdout_of("spool list"), "");
+    }
+}
+
 /// Replaces the route `out` and its stored messages by the route `new`, with another destination.
 fn with_orphaned_spool() -> (Gateway, TcpListener) {
     let (gateway, socket) = with_stored_messages();

@@ -42,7 +42,7 @@ use self::spool_move::SpoolMove;
 use self::stats::RouteStats;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
-use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
+use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, route_name};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
 /// Maximum number of queued replays per route, and of queued moves.
@@ -52,6 +52,8 @@ const MAX_REPLAYS: usize = 16;
 #[derive(Debug)]
 pub struct RouteShared {
     engine: Engine,
+    /// The name under which the route stores its messages.
+    spool_name: RouteId,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
     taps: Arc<RouteTaps>,
@@ -69,16 +71,17 @@ pub struct RouteShared {
 
 impl RouteShared {
     pub(crate) fn new(
-        id: &RouteId,
+        spool_name: &RouteId,
         is_request: bool,
         persistence: Option<&Persistence>,
     ) -> Arc<Self> {
-        let storage = persistence.map(|persistence| persistence.route(id, !is_request));
+        let storage = persistence.map(|persistence| persistence.route(spool_name, !is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
-            engine: Engine::new(id.clone(), store),
+            engine: Engine::new(route_name(spool_name.as_str()).into(), store),
+            spool_name: spool_name.clone(),
             storage,
             stats: Arc::default(),
             taps: Arc::default(),
@@ -293,6 +296,11 @@ impl RouteHandle {
         let (new, old) = (&self.config, &removed.config);
         let has_same_ends = new.from == old.from && new.to == old.to;
         has_same_ends && new.dead_letters_of == old.dead_letters_of && !new.route.is_request
+    }
+
+    /// Returns the name under which the route stores its messages.
+    pub(crate) fn spool_name(&self) -> &RouteId {
+        &self.shared.spool_name
     }
 
     /// Returns the route's engine.

@@ -107,7 +107,7 @@ impl Orphan {
     }
 
     pub(super) fn log_move(&self, to: &RouteId) {
-        let route = self.route.engine.id();
+        let route = &self.route.spool_name;
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
             left => warn!(

@@ -58,7 +58,7 @@ impl Orphan {
         let permit = permit.map_err(|_| OrphanError::Busy)?;
         let storage = target.storage();
         if let Some(storage) = storage {
-            let (old, new) = (old.engine.id().as_str(), target.id().as_str());
+            let (old, new) = (old.spool_name.as_str(), target.spool_name().as_str());
             storage.records().start_move(old, new);
         }
         permit.send(SpoolMove {
@@ -114,7 +114,7 @@ impl RouteShared {
                 orphan.log_move(self.engine.id());
             }
             let records = storage.records();
-            records.finish_move(old.engine.id().as_str(), old.stored_messages() == 0);
+            records.finish_move(old.spool_name.as_str(), old.stored_messages() == 0);
             // After a failure, the next start repeats the move, and finds nothing left to move.
             let _: Result<(), StoreError> = records.save().await;
         }

@@ -35,7 +35,7 @@ impl RouteRegistry {
         if !route.config().is_forwarded || route.config().route.is_request {
             return;
         }
-        let local = self.shared(EngineKey::with_spool(route.id().clone()));
+        let local = self.shared(EngineKey::with_spool(route.spool_name().clone()));
         if local.is_stopped() && local.stored_messages() == 0 {
             return;
         }

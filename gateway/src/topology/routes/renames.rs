@@ -1,28 +1,48 @@
 //! Hands the spool and dead letters of a renamed route to the route with the new name.
 
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use weida_bridge::store::key_hash;
-use weida_bridge::{StoreError, TaskScope};
+use weida_bridge::{RouteId, StoreError, TaskScope};
 
 use super::{EngineKey, RouteRegistry, RouteSet};
 use crate::config::{Config, RouteConfig};
-use crate::persistence::RouteDigest;
+use crate::persistence::{RouteDigest, route_name};
 
 impl RouteRegistry {
-    /// Starts the moves of the routes that `config` renames, and at startup those that were
+    /// Returns the name under which each route of `config` stores its messages.
+    pub(super) fn spool_names(&self, config: &Config) -> HashMap<RouteId, RouteId> {
+        let Some(persistence) = &self.persistence else {
+            return HashMap::new();
+        };
+        let enabled = config.routes.iter().map(|route| (route, digest(route)));
+        let routes = enabled.chain(config.disabled_routes.iter().map(|route| (route, None)));
+        let routes = routes.map(|(route, digest)| (route.route.id.as_str(), digest));
+        let records = persistence.records();
+        let names = records.spool_names(&routes.collect(), &self.orphan_names());
+        let names = names.into_iter();
+        names
+            .map(|(route, spool)| (route.into(), spool.as_str().into()))
+            .collect()
+    }
+
+    fn orphan_names(&self) -> BTreeSet<String> {
+        let spools = self.orphaned_spools().into_iter();
+        spools.map(|(name, _)| name).collect()
+    }
+
+    /// Starts the moves of the routes that `table` renames, and at startup those that were
     /// interrupted. Call this before the routes of `table` start.
-    pub(super) fn start_moves(&self, config: &Config, table: &RouteSet, tasks: &mut TaskScope) {
+    pub(super) fn start_moves(&self, table: &RouteSet, tasks: &mut TaskScope) {
         let Some(records) = self.persistence.as_ref().map(|store| store.records()) else {
             return;
         };
-        let running = table.all().iter().map(|route| route.config());
-        let running = running.filter(|route| !route.is_forwarded && !route.route.is_request);
-        let running = running.map(|route| (route.route.id.to_string(), digest(route)));
-        let configured = config.routes.iter().chain(&config.disabled_routes);
-        let configured = configured.map(|route| route.route.id.as_str()).collect();
-        let stored = self.orphaned_spools().into_iter().map(|(name, _)| name);
-        for (old, new) in records.activate(&running.collect(), &configured, &stored.collect()) {
+        let running = table.all().iter();
+        let running = running
+            .filter_map(|route| Some((route.spool_name().to_string(), digest(route.config())?)));
+        let configured = table.spool_names.values().map(RouteId::as_str).collect();
+        for (old, new) in records.activate(&running.collect(), &configured, &self.orphan_names()) {
             let [from, to] = [&old, &new].map(|name| EngineKey::with_spool(name.as_str().into()));
             if self.shared(to).take_over(self.shared(from)).is_err() {
                 records.finish_move(&old, false);
@@ -37,11 +57,16 @@ impl RouteRegistry {
 
     /// Returns the route to which the messages of `name` are being moved, or have all been moved.
     pub(in crate::topology) fn successor(&self, name: &str) -> Option<String> {
-        self.persistence.as_ref()?.records().successor(name)
+        let spool = self.persistence.as_ref()?.records().successor(name)?;
+        Some(route_name(&spool).to_owned())
     }
 }
 
-fn digest(config: &RouteConfig) -> RouteDigest {
+/// Returns `None` if the route has no spool on this shard.
+fn digest(config: &RouteConfig) -> Option<RouteDigest> {
+    if config.is_forwarded || config.route.is_request {
+        return None;
+    }
     let mut keys = config.definition();
     keys["name"].take();
     if config.dead_letters_of.is_some() {
@@ -51,8 +76,8 @@ fn digest(config: &RouteConfig) -> RouteDigest {
     let tenant = config.route.tenant.as_deref().unwrap_or_default();
     let [from, to] = ["from", "to"].map(|end| keys[end].to_string());
     let ends = key_hash(&[tenant.as_bytes(), from.as_bytes(), to.as_bytes()]);
-    RouteDigest {
+    Some(RouteDigest {
         ends,
         keys: key_hash(&[&ends, keys.to_string().as_bytes()]),
-    }
+    })
 }
