@@ -19,7 +19,7 @@ mod export;
 mod spans;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -43,6 +43,8 @@ const BATCH_SPANS: usize = 512;
 pub struct Tracer {
     /// `None` disables recording.
     config: ArcSwapOption<Otlp>,
+    /// Whether `config` is set, which is cheaper to read for every message.
+    is_enabled: AtomicBool,
     queued: Mutex<SpanBatch>,
     has_batch: Notify,
     exported: AtomicU64,
@@ -62,6 +64,7 @@ impl Tracer {
     pub fn configure(&self, config: Option<&Otlp>) {
         if self.config.load().as_deref() != config {
             self.config.store(config.cloned().map(Arc::new));
+            self.is_enabled.store(config.is_some(), Ordering::Relaxed);
         }
     }
 
@@ -124,6 +127,9 @@ impl RouteTracer {
     /// Starts the spans of a message if it is sampled, and sets its `send` span as the parent for
     /// the next hop.
     pub fn start_spans(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
+        if !self.tracer.is_enabled.load(Ordering::Relaxed) {
+            return None;
+        }
         let sample_ratio = self.tracer.config.load().as_ref()?.sample_ratio;
         let incoming = envelope.trace.as_deref();
         let parent = incoming.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok());
