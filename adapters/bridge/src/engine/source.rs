@@ -66,6 +66,7 @@ impl SourceHandle {
     }
 
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
+    #[inline]
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
         let message = self.filter(tag, envelope, true);
         self.enqueue(message);
@@ -262,6 +263,8 @@ impl SourceHandle {
 
     /// Starts the message's span, and runs the route's filter if it `applies`. Both happen in the
     /// caller's task and outside the route's lock.
+    // An envelope is large, and each call that is not inlined would copy it.
+    #[inline(always)]
     pub(crate) fn filter(
         &mut self,
         tag: Option<AckTag>,
@@ -270,10 +273,10 @@ impl SourceHandle {
     ) -> PendingMessage {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         engine.refresh_filter(&mut active.filter);
-        let Some(filter) = &active.filter.1 else {
-            return PendingMessage::new(tag, envelope);
-        };
         let filtered = catch_unwind(AssertUnwindSafe(|| {
+            let Some(filter) = &active.filter.1 else {
+                return (None, Ok(()));
+            };
             let span = filter.start_span(&mut envelope);
             let stored_by = self.options.replay.then(|| engine.id());
             match applies {

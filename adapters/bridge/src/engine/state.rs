@@ -39,7 +39,7 @@ use tokio::time::Instant;
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::evidence::RouteEvidence;
 use self::keys::{Keys, Queue};
-use self::order::SendOrder;
+use self::order::{Confirmation, SendOrder};
 use self::spool::Spool;
 pub use self::status::Status;
 use self::timers::{Outage, RouteClock};
@@ -207,6 +207,7 @@ pub(crate) struct PendingMessage {
 }
 
 impl PendingMessage {
+    #[inline]
     pub(crate) fn new(tag: Option<AckTag>, envelope: Envelope) -> Self {
         Self::shared(tag, Arc::new(envelope))
     }
@@ -255,7 +256,7 @@ struct Entry {
     has_failed_uncertainly: bool,
     order: SendOrder,
     /// The destination's confirmation, while earlier messages of the key have no final outcome.
-    accepted: Option<Outcome>,
+    accepted: Option<Box<Confirmation>>,
     /// Whether the message has been accepted ahead of an earlier one of its key.
     has_overtaken: bool,
     admitted_at: Instant,

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::keys::{Keys, Queue, RetryWait, WaitCause};
+use super::order::Confirmation;
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
@@ -157,13 +158,15 @@ impl RouteCore {
         self.clock.sink_active(now);
         let entry = &mut self.entries[id.index];
         if entry.order.previous.is_some() && classify(&outcome) == OutcomeClass::Delivered {
-            (entry.accepted, entry.order.deferred_at) = (Some(outcome), Some(now));
+            entry.accepted = Some(Box::new(Confirmation { outcome, at: now }));
             self.has_deferred = true;
             return;
         }
         let next = entry.order.next;
         self.handle_outcome(id.index, outcome, reason, now);
-        self.complete_deferred(next, now);
+        if self.has_deferred {
+            self.complete_deferred(next, now);
+        }
     }
 
     pub(super) fn handle_outcome(
@@ -674,7 +677,7 @@ impl RouteCore {
         if let Some(accepted) = entry.accepted.take()
             && !(entry.envelope.redeliverable && action(&outcome, false) == AckAction::Requeue)
         {
-            outcome = accepted;
+            outcome = accepted.outcome;
         }
         let envelope = &self.entries[index].envelope;
         if self.settings.keep_history && classify(&outcome) == OutcomeClass::Delivered {
@@ -700,7 +703,7 @@ impl RouteCore {
             }
         } else if self.settings.requests.is_none() {
             let is_returned = action == AckAction::Requeue && envelope.redeliverable;
-            let is_lost = outcome == Outcome::Unavailable && !self.settings.pass_through;
+            let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }

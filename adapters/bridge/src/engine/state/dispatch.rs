@@ -48,10 +48,10 @@ impl RouteCore {
                 continue;
             }
             let entry = &self.entries[index];
-            if let Some(outcome) = &entry.accepted
+            if let Some(accepted) = &entry.accepted
                 && self.keys.states.get(&key).and_then(|state| state.probe) != Some(entry.seq)
             {
-                let outcome = outcome.clone();
+                let outcome = accepted.outcome.clone();
                 self.dequeue(index, now);
                 self.finish(index, outcome, now);
                 continue;

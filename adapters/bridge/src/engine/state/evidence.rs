@@ -100,7 +100,9 @@ impl RouteCore {
         if let Some(state) = state {
             state.evidence = None;
         }
-        evidence.faulty_keys.remove(&key);
+        if !evidence.faulty_keys.is_empty() {
+            evidence.faulty_keys.remove(&key);
+        }
         let longest = self.settings.backoff.1;
         if evidence
             .scheduled_until

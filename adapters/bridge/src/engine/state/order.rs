@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::RouteCore;
+use super::{Entry, RouteCore};
 use crate::engine::settings::Ordering;
 use crate::message_id::MessageId;
 use crate::outcome::Outcome;
@@ -29,8 +29,14 @@ const DEFER_FOR: Duration = Duration::from_secs(1);
 pub(super) struct SendOrder {
     pub(super) previous: Option<usize>,
     pub(super) next: Option<usize>,
-    pub(super) deferred_at: Option<Instant>,
     is_linked: bool,
+}
+
+/// The confirmation of a message that cannot be finished yet.
+#[derive(Debug)]
+pub(super) struct Confirmation {
+    pub(super) outcome: Outcome,
+    pub(super) at: Instant,
 }
 
 /// The latest success of a message that has earlier ones of its key waiting.
@@ -52,7 +58,10 @@ impl RouteCore {
 
     /// Appends an entry that is being sent to the list of its key.
     pub(super) fn link(&mut self, index: usize) {
-        if !self.has_ordered_destination() || self.is_one_in_flight_per_key() {
+        if self.settings.at_most_once
+            || !self.has_ordered_destination()
+            || self.is_one_in_flight_per_key()
+        {
             return;
         }
         let entry = &mut self.entries[index];
@@ -60,7 +69,6 @@ impl RouteCore {
         entry.order = SendOrder {
             previous,
             next: None,
-            deferred_at: None,
             is_linked: true,
         };
         if let Some(previous) = previous {
@@ -71,10 +79,10 @@ impl RouteCore {
     /// Removes an entry from the list of its key. The caller then calls `complete_deferred`.
     pub(super) fn unlink(&mut self, index: usize) {
         let entry = &mut self.entries[index];
-        let (key, order) = (entry.key, std::mem::take(&mut entry.order));
-        if !order.is_linked {
+        if !entry.order.is_linked {
             return;
         }
+        let (key, order) = (entry.key, std::mem::take(&mut entry.order));
         if let Some(previous) = order.previous {
             self.entries[previous].order.next = order.next;
         }
@@ -89,10 +97,10 @@ impl RouteCore {
     pub(super) fn complete_deferred(&mut self, mut next: Option<usize>, now: Instant) {
         while let Some(index) = next
             && self.entries[index].order.previous.is_none()
-            && let Some(outcome) = self.entries[index].accepted.take()
+            && let Some(accepted) = self.entries[index].accepted.take()
         {
             next = self.entries[index].order.next;
-            self.handle_outcome(index, outcome, None, now);
+            self.handle_outcome(index, accepted.outcome, None, now);
         }
     }
 
@@ -101,9 +109,12 @@ impl RouteCore {
         if !std::mem::take(&mut self.has_deferred) {
             return;
         }
-        for mut index in self.select(|entry| entry.order.deferred_at.is_some()) {
-            let entry = self.entries.get(index);
-            match entry.and_then(|entry| entry.order.deferred_at) {
+        let deferred_at = |entry: &Entry| {
+            let accepted = entry.accepted.as_ref().filter(|_| entry.order.is_linked);
+            accepted.map(|accepted| accepted.at)
+        };
+        for mut index in self.select(|entry| deferred_at(entry).is_some()) {
+            match self.entries.get(index).and_then(deferred_at) {
                 Some(at) if at + DEFER_FOR <= now => {}
                 Some(_) => {
                     self.has_deferred = true;
@@ -159,7 +170,8 @@ impl RouteCore {
         }
         if has_overtaken && may_resend {
             let entry = &mut self.entries[index];
-            (entry.accepted, entry.has_overtaken) = (Some(outcome), true);
+            entry.accepted = Some(Box::new(Confirmation { outcome, at: now }));
+            entry.has_overtaken = true;
             self.enqueue(index, now);
         } else {
             self.finish(index, outcome, now);
