@@ -89,7 +89,8 @@ impl RouteRecords {
     /// will run here has a digest. `stored` names the spools without a route that have messages.
     ///
     /// A route whose ends change keeps its spool, unless it passes its ends on to another route or
-    /// takes over those of another route.
+    /// takes over those of another route. A route that gets the name of a removed one takes over
+    /// its spool, which is how an operator undoes a rename.
     pub(crate) fn spool_names<'a>(
         &self,
         routes: &BTreeMap<&'a str, Option<RouteDigest>>,
@@ -126,8 +127,8 @@ impl RouteRecords {
                 return (route, route.to_owned());
             };
             let is_other_route = digest.is_some_and(|new| {
-                !old.has_ends(&new)
-                    && (new_ends.contains(&old.digest.ends) || left_ends.contains(&new.ends))
+                let replaces = old.is_active && left_ends.contains(&new.ends);
+                !old.has_ends(&new) && (replaces || new_ends.contains(&old.digest.ends))
             });
             let generations = earlier(route).map(|(generation, ..)| generation + 1);
             match generations.max().filter(|_| is_other_route) {
@@ -339,6 +340,7 @@ mod tests {
             // A route that only gets other ends keeps its spool.
             (&["a1x b2x", "a3x b2x"], ""),
             (&["a1x b2x", "a2y b2x"], ""),
+            (&["a1x", "c2x", "a2x"], "c>a"),
         ] {
             let (disk, mut moves) = (FaultyStore::new(), String::new());
             for routes in configurations {
