@@ -13,7 +13,6 @@ mod eviction;
 mod inbound_qos2;
 mod journal;
 mod key;
-mod orphaned_ids;
 mod queue;
 mod slots;
 mod subscriptions;
@@ -37,15 +36,12 @@ pub(crate) use budget::{
 };
 pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
 pub(crate) use copy::{InFlightCopy, MessageCopy};
-pub(crate) use inbound_qos2::{
-    InboundQos2, PayloadDigest, Qos2Identity, Qos2State, StoredPacketId, payload_digest,
-};
+pub(crate) use inbound_qos2::{InboundQos2, Qos2Identity, Qos2State, StoredPacketId};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
     RetainedChange, SessionRecord, StoreHealth,
 };
 pub(crate) use key::TableKey;
-pub(crate) use orphaned_ids::OrphanedPacketIds;
 pub(crate) use queue::{
     BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
 };

@@ -41,6 +41,8 @@ const ROWS: &[Row] = &[
     row("limits", "login_queue", Obsolete(FIXED)),
     row("limits", "max_finishing", Obsolete(FIXED)),
     row("limits", "max_finishing_bytes", Obsolete(FIXED)),
+    row("limits", "max_filters_per_packet", Obsolete("a SUBSCRIBE may have 10,000 filters")),
+    row("limits", "takeovers_per_minute", Obsolete("takeovers above 60 per minute are delayed")),
     row("broker", "reconnect.jitter", Obsolete("delays always have random jitter")),
 
     // Routes
@@ -74,6 +76,22 @@ const ROWS: &[Row] = &[
         Obsolete("64 messages at each end of a queue stay in memory")).only(&["mqtt"]),
     row("listener", "mqtt.auth_cache",
         Obsolete("a verified password is remembered for 10 minutes")).only(&["mqtt"]),
+    row("listener", "mqtt.sessions",
+        Obsolete("`session_expiry_max = \"0s\"` ends every session with its connection"))
+        .only(&["mqtt"]),
+    row("listener", "mqtt.qos0_block",
+        Obsolete("a QoS 0 message waits 1 s for a full route")).only(&["mqtt"]),
+    row("listener", "mqtt.qos0_refusal",
+        Obsolete("a denied QoS 0 message is dropped and counted")).only(&["mqtt"]),
+    row("listener", "mqtt.qos2_transient_dedup",
+        Obsolete("only a persistent session detects QoS 2 duplicates across connections"))
+        .only(&["mqtt"]),
+    row("listener", "mqtt.strict_utf8",
+        Obsolete("control characters in strings are always rejected")).only(&["mqtt"]),
+    row("listener", "mqtt.validate_payload_utf8",
+        Obsolete("payloads are forwarded without validation")).only(&["mqtt"]),
+    row("broker", "mqtt.retain_as_published",
+        Obsolete("`retain = \"strip\"` in a route clears the RETAIN flag")).only(&["mqtt"]),
     row("broker", "mqtt.echo_window",
         Obsolete("the gateway always recognizes its own messages on MQTT 3.1.1")).only(&["mqtt"]),
 

@@ -220,9 +220,6 @@ pub struct Limits {
     /// MQTT: the most sessions of one principal, except `anonymous`.
     #[default(Count::new(1000))]
     pub max_sessions_per_principal: Count<1, 1_000_000>,
-    /// MQTT: the most filters in one SUBSCRIBE.
-    #[default(Count::new(10_000))]
-    pub max_filters_per_packet: Count<1, 100_000>,
     /// The number of different wrong passwords per minute after which one user name is locked out
     /// at one address.
     #[default(Count::new(5))]
@@ -231,7 +228,9 @@ pub struct Limits {
     #[default(Time::new(60_000))]
     pub login_ban: Time<1000, DAY>,
     /// MQTT: takeovers of one client ID per minute above which each further one waits for 1 s.
+    /// Not a key: only tests change it.
     #[default(Count::new(60))]
+    #[serde(skip)]
     pub takeovers_per_minute: Count<1, 1_000_000>,
 }
 

@@ -82,7 +82,6 @@ impl Adapter for MqttBroker {
         };
         for (key, is_unused) in [
             ("mqtt.session_expiry", is_v311 || mqtt.clean_start),
-            ("mqtt.retain_as_published", is_v311),
             ("mqtt.no_local", is_v311),
             ("mqtt.follow_redirect", is_v311),
         ] {

@@ -10,7 +10,7 @@ use weida_bridge::report;
 use super::MqttListener;
 use crate::config::{
     AuthMethod, DurableSessions, ListenerMqtt, ListenerSourceConfig, MAX_PAYLOAD_BYTES, QueueFull,
-    SessionExpiry, SessionRetention, SinkConfig, TopicFilter, TransientDedup, WebSocket, filter,
+    SessionExpiry, SinkConfig, TopicFilter, WebSocket, filter,
 };
 
 const DEFAULT_SESSION_EXPIRY: SessionExpiry = SessionExpiry::After(Duration::from_secs(7 * 86_400));
@@ -82,16 +82,9 @@ fn sessions(
     out: &mut Diagnostics,
 ) {
     let (options, section) = (&mut listener.options, &listener.section);
-    if options.mqtt.qos2_transient_dedup == TransientDedup::Durable && !settings.store_is_durable {
-        report!(out, error "E055" at section.value("mqtt.qos2_transient_dedup"),
-            "`qos2_transient_dedup = \"durable\"` needs a store on disk";
-            help: "set `engine = \"log\"` in `[store]`");
-    }
     // Each problem is a reason why sessions cannot outlast their connections, and its help.
     let durability = options.mqtt.durable_sessions;
-    let store_problem = if options.mqtt.sessions == SessionRetention::Never {
-        Some(("`mqtt.sessions` is \"never\"", "remove one of the two keys"))
-    } else if durability != DurableSessions::Process && !settings.store_is_durable {
+    let store_problem = if durability != DurableSessions::Process && !settings.store_is_durable {
         let help = "add `mqtt.durable_sessions = \"process\"` to this listener, or set \
                     `engine = \"log\"` in `[store]`";
         Some(("the store is in memory", help))

@@ -31,6 +31,9 @@ use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
 use crate::router::{Forwarded, Router, Trie};
 use crate::session::ConnectionHandle;
 
+/// How long a QoS 0 message waits for a full route before it is dropped.
+const QOS0_WAIT: Duration = Duration::from_secs(1);
+
 /// A route that starts at a listener.
 #[derive(Debug)]
 pub(crate) struct RouteSource {
@@ -52,7 +55,6 @@ pub(crate) struct IngressRoutes {
     replies: Arc<PendingReplies>,
     router: Arc<Router>,
     metrics: Arc<ListenerMetrics>,
-    qos0_block: Duration,
 }
 
 impl IngressRoutes {
@@ -61,7 +63,6 @@ impl IngressRoutes {
         replies: Arc<PendingReplies>,
         router: Arc<Router>,
         metrics: Arc<ListenerMetrics>,
-        qos0_block: Duration,
     ) -> Self {
         let mut filters = Trie::default();
         for (index, route) in routes.iter().enumerate() {
@@ -79,7 +80,6 @@ impl IngressRoutes {
             replies,
             router,
             metrics,
-            qos0_block,
         }
     }
 
@@ -416,7 +416,7 @@ impl PublishHandler for SessionIngress {
             })
             .await;
         };
-        let deadline = Instant::now() + self.routes.qos0_block;
+        let deadline = Instant::now() + QOS0_WAIT;
         if timeout_at(deadline, drain(&mut self)).await.is_err() {
             self.busy().iter_mut().for_each(RouteInput::drop_qos0);
             drain(&mut self).await;

@@ -109,8 +109,8 @@ impl Dialect {
     }
 
     /// Returns whether the broker is asked to keep the RETAIN flag of live messages.
-    pub(super) fn has_retain_as_published(self, mqtt: &BrokerMqtt) -> bool {
-        self.is_bridge || (self.version().is_v5() && mqtt.retain_as_published)
+    pub(super) fn has_retain_as_published(self) -> bool {
+        self.is_bridge || self.version().is_v5()
     }
 
     /// Returns the availability message or the notification of a connection, if it has one.

@@ -125,7 +125,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         let broker = Arc::clone(&session.broker);
         let options = SubscriberOptions {
             no_local: broker.mqtt().no_local,
-            retain_as_published: broker.mqtt().retain_as_published,
             retain_sync: broker.mqtt().retain_sync,
             lower_qos: broker.mqtt().qos_cap == QosCap::Lower,
         };

@@ -89,7 +89,7 @@ impl Inbox {
         }
         let is_duplicate = qos == QoS::ExactlyOnce
             && matches!(
-                self.received.begin(packet_id, false, usize::MAX),
+                self.received.begin(packet_id, usize::MAX),
                 Ok(Some(Qos2State::Accepted(_)))
             );
         self.arrivals += 1;

@@ -103,7 +103,6 @@ pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SubscriberOptions {
     pub(super) no_local: bool,
-    pub(super) retain_as_published: bool,
     /// Whether to request all retained messages on every connect.
     pub(super) retain_sync: bool,
     /// Whether to accept a lower QoS than requested.
@@ -374,7 +373,7 @@ impl BrokerSubscriber {
             max_qos: self.qos(index).min(self.granted.max_qos),
             // No Local on a shared subscription is a protocol error. [MQTT-3.8.3-4]
             no_local: self.options.no_local && !shared,
-            retain_as_published: self.options.retain_as_published,
+            retain_as_published: true,
             retain_handling: match self.wants_retained[index] {
                 true => RetainHandling::Send,
                 false => RetainHandling::SendIfNew,

@@ -69,9 +69,6 @@ pub struct BrokerMqtt {
     /// After an outage, forwards the deletion of retained messages that the broker no longer sends.
     /// Set it only if the broker sends all retained messages of a subscription.
     pub retain_sync: bool,
-    /// Asks the broker to keep the RETAIN flag of live messages. MQTT 5 only.
-    #[default(true)]
-    pub retain_as_published: bool,
     /// Asks the broker not to send the gateway's own messages back. This saves traffic, but a route
     /// that subscribes at this broker then misses the messages that other routes publish to it.
     /// MQTT 5 only.

@@ -71,8 +71,6 @@ pub struct ListenerMqtt {
     /// Maximum number of unacknowledged messages to one client. The default is 64, or 20 for MQTT
     /// 3.1.1.
     pub max_inflight_out: Option<Count<1, 65_534>>,
-    /// Whether sessions can outlast their connections.
-    pub sessions: SessionRetention,
     /// The failures that a disconnected client's session survives.
     pub durable_sessions: DurableSessions,
     /// The session expiry of MQTT 3.1.1 clients without Clean Session. The default is
@@ -110,21 +108,9 @@ pub struct ListenerMqtt {
     /// The total size of the QoS 0 messages that wait for one client. The oldest are dropped first.
     #[default(Size::new(16 * MIB))]
     pub write_buffer: Size<{ 4 * KIB }, GIB>,
-    /// How long a QoS 0 message waits for a full route before it is dropped.
-    #[default(Time::new(SECOND))]
-    pub qos0_block: Time<0, HOUR>,
-    /// The action for a QoS 0 message that the ACL denies.
-    pub qos0_refusal: Qos0Refusal,
-    /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
-    pub qos2_transient_dedup: TransientDedup,
     /// Withholds the retained messages whose publishers were removed or may no longer retain them.
     #[default(true)]
     pub check_retain_source: bool,
-    /// Rejects control characters and noncharacters in strings.
-    #[default(true)]
-    pub strict_utf8: bool,
-    /// Rejects a payload that is marked as UTF-8 but is not valid UTF-8.
-    pub validate_payload_utf8: bool,
 }
 
 /// The HTTP requests that may upgrade to MQTT.
@@ -185,14 +171,6 @@ choice! {
         Block,
     }
 
-    /// Whether sessions can outlast their connections.
-    SessionRetention {
-        /// They can, up to `session_expiry_max`.
-        Kept,
-        /// Every session ends with its connection.
-        Never,
-    }
-
     /// The failures that a session without a connection survives.
     DurableSessions {
         /// A restart and a power failure. The store must sync.
@@ -241,22 +219,6 @@ choice! {
         Replace,
         /// The connection has no keep-alive timeout.
         Allow,
-    }
-
-    /// The action for a QoS 0 message that the ACL denies.
-    Qos0Refusal {
-        /// It is dropped and counted.
-        Drop,
-        /// The client is disconnected.
-        Disconnect,
-    }
-
-    /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
-    TransientDedup {
-        /// In the session.
-        Memory,
-        /// In the store, which detects duplicates across connections but costs a sync per message.
-        Durable,
     }
 }
 

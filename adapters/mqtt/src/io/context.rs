@@ -20,7 +20,7 @@ use crate::auth::{self, ClientAddr, ClientLogin};
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
     AuthMethod, ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt,
-    ParsedAclRule, QueueFull, QueueLimits, SessionExpiry, TransientDedup,
+    ParsedAclRule, QueueFull, QueueLimits, SessionExpiry,
 };
 use crate::metrics::ListenerMetrics;
 use crate::router::Router;
@@ -180,12 +180,6 @@ impl<I> ServerContext<I> {
         self.durable && self.mqtt().durable_sessions != DurableSessions::Process
     }
 
-    /// Returns whether QoS 2 identifiers of non-persistent sessions are stored, to detect
-    /// duplicates across restarts.
-    pub(crate) fn persists_qos2_ids(&self) -> bool {
-        self.durable && self.mqtt().qos2_transient_dedup == TransientDedup::Durable
-    }
-
     /// Returns the settings for a new session of `principal`.
     pub(crate) fn session_settings(&self, principal: &Principal) -> SessionSettings {
         SessionSettings {
@@ -196,7 +190,6 @@ impl<I> ServerContext<I> {
             metrics: Arc::clone(&self.metrics),
             router: Arc::downgrade(&self.router),
             durable: self.persists_sessions(),
-            transient_dedup: self.persists_qos2_ids(),
         }
     }
 
@@ -288,7 +281,6 @@ pub(crate) fn server_limits(config: &Listener, limits: &Limits) -> ServerLimits 
         max_user_property_bytes: limits.max_meta_bytes.get(),
         max_inflight_out: mqtt.max_inflight_out.map_or(64, |count| count.as_u16()),
         max_inflight_out_v311: mqtt.max_inflight_out.map_or(20, |count| count.as_u16()),
-        strict_utf8: mqtt.strict_utf8,
         #[cfg(feature = "scram")]
         auth_method: config
             .common

@@ -42,7 +42,6 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         ownerless,
         shared_queues,
         mut retained,
-        orphaned_ids,
         exchanges,
     } = loaded;
     if let Some(server) = servers.first() {
@@ -120,18 +119,8 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    if let Some(server) = servers.first() {
-        if let Some(remote) = server.router.remote() {
-            remote.peers().delivered.restore(exchanges);
-        }
-        let persists_ids = servers.iter().any(|server| server.persists_qos2_ids());
-        for (key, ids) in orphaned_ids {
-            if persists_ids {
-                server.sessions.orphaned_ids().insert(key, ids);
-            } else {
-                server.sessions.orphaned_ids().delete_stored(key, ids);
-            }
-        }
+    if let Some(remote) = servers.first().and_then(|server| server.router.remote()) {
+        remote.peers().delivered.restore(exchanges);
     }
     shared_queues
 }

@@ -255,7 +255,6 @@ impl ServerState {
                 Arc::clone(&group.replies),
                 Arc::clone(&group.router),
                 Arc::clone(&metrics),
-                listener.options.mqtt.qos0_block.get(),
             );
             let same_group = |route: &EgressRoute| {
                 config

@@ -7,12 +7,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-
-use super::{JournalToken, OrphanedPacketIds, Persister, Reservation};
-use crate::codec::{PacketId, Publish, ReasonCode};
+use super::{JournalToken, Persister, Reservation};
+use crate::codec::{PacketId, ReasonCode};
 use crate::router::{Exchange, ExchangeId};
-use crate::store::keys::{QueueId, StoredKey};
 
 /// The unreleased QoS 2 packet identifiers of one session.
 #[derive(Debug, Default)]
@@ -25,42 +22,18 @@ pub(crate) struct InboundQos2 {
     persister: Persister,
     /// Memory charged for the identifiers, also while the client is offline.
     reservation: Option<Reservation>,
-    /// Identifiers left by the client's previous session. A message that reuses one is a duplicate
-    /// only if it has DUP set and the same digest.
-    inherited: HashMap<PacketId, Qos2Identity>,
-    /// Digests of the open messages, if the identifiers can outlive the session.
-    digests: HashMap<PacketId, PayloadDigest>,
     /// In a cluster with several shards, the exchanges of the open identifiers.
     exchanges: HashMap<PacketId, Arc<Exchange>>,
-    /// Receives the open identifiers when the session ends.
-    orphans: Option<(Arc<OrphanedPacketIds>, StoredKey)>,
 }
-
-/// Distinguishes messages with the same packet identifier.
-///
-/// DUP alone is not enough: a client that lost its state reuses identifiers, and a new message has
-/// DUP set if its first transmission was lost.
-pub(crate) type PayloadDigest = u64;
 
 /// The data that is stored with a packet identifier to recognize a duplicate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Qos2Identity {
-    pub(crate) digest: Option<PayloadDigest>,
     pub(crate) exchange: Option<ExchangeId>,
 }
 
 /// An unreleased packet identifier in the store.
 pub(crate) type StoredPacketId = (PacketId, Qos2Identity);
-
-/// Hashes the topic and the whole payload. Do not call it while holding a lock.
-pub(crate) fn payload_digest(publish: &Publish) -> PayloadDigest {
-    let hasher = Sha256::new()
-        .chain_update(publish.topic.as_bytes())
-        .chain_update(b"\0")
-        .chain_update(&publish.payload);
-    let start = hasher.finalize().into_iter().take(8);
-    start.fold(0, |digest, byte| digest << 8 | PayloadDigest::from(byte))
-}
 
 /// Memory charged per identifier.
 const BYTES_PER_ID: usize = 16;
@@ -93,18 +66,6 @@ impl InboundQos2 {
             reservation: Some(reservation),
             ..Self::default()
         }
-    }
-
-    /// Takes over the identifiers of the client's previous non-persistent session. When this
-    /// session ends, its own open identifiers go to `orphans` in turn.
-    pub(super) fn inherit(&mut self, orphans: &Arc<OrphanedPacketIds>, key: StoredKey) {
-        self.persister = Persister::new(
-            Arc::clone(self.persister.journal()),
-            Some(QueueId::Session(key)),
-        );
-        self.inherited.extend(orphans.take(key));
-        self.persisted.extend(self.inherited.keys());
-        self.orphans = Some((Arc::clone(orphans), key));
     }
 
     /// Creates the state for messages from an external broker. The broker's send window bounds the
@@ -158,7 +119,6 @@ impl InboundQos2 {
 
     fn identity(&self, packet_id: PacketId) -> Qos2Identity {
         Qos2Identity {
-            digest: self.digests.get(&packet_id).copied(),
             exchange: self.exchanges.get(&packet_id).map(|exchange| exchange.id),
         }
     }
@@ -189,19 +149,6 @@ impl InboundQos2 {
 
     /// Releases all identifiers when the session ends.
     pub(crate) fn end(&mut self) {
-        if let Some((orphans, key)) = &self.orphans {
-            let with_identity = |id: &PacketId| {
-                let inherited = self.inherited.get(id).copied();
-                (*id, inherited.unwrap_or_else(|| self.identity(*id)))
-            };
-            orphans.insert(*key, self.persisted.iter().map(with_identity).collect());
-            self.open.clear();
-            self.persisted.clear();
-            self.inherited.clear();
-            self.digests.clear();
-            self.exchanges.clear();
-            return self.update_reservation();
-        }
         for packet_id in std::mem::take(&mut self.open).into_keys() {
             self.remove(packet_id);
         }
@@ -209,45 +156,13 @@ impl InboundQos2 {
 
     fn remove(&mut self, packet_id: PacketId) {
         self.open.remove(&packet_id);
-        self.digests.remove(&packet_id);
         if let Some(exchange) = self.exchanges.remove(&packet_id) {
             exchange.close();
         }
         self.update_reservation();
-        self.unpersist(packet_id);
-    }
-
-    fn unpersist(&mut self, packet_id: PacketId) {
         if self.persisted.remove(&packet_id) {
             self.last_commit = self.persister.delete_packet_id(packet_id);
         }
-    }
-
-    /// Returns whether [`is_duplicate`](Self::is_duplicate) needs digests, because identifiers
-    /// outlive the session.
-    pub(crate) fn needs_digest(&self) -> bool {
-        self.orphans.is_some()
-    }
-
-    /// Returns whether the message duplicates the one stored for its identifier. Without a digest,
-    /// only the DUP flag counts.
-    pub(crate) fn is_duplicate(
-        &mut self,
-        packet_id: PacketId,
-        dup: bool,
-        digest: Option<PayloadDigest>,
-    ) -> bool {
-        let Some(digest) = digest else { return dup };
-        // Rows from older releases have no digest and match any message.
-        let stored = self
-            .inherited
-            .get(&packet_id)
-            .and_then(|stored| stored.digest);
-        let same = stored.is_none_or(|stored| stored == digest);
-        if !self.open.contains_key(&packet_id) {
-            self.digests.insert(packet_id, digest);
-        }
-        dup && same
     }
 
     /// Opens an identifier. If it is already open, returns its state; the message must then not be
@@ -255,16 +170,8 @@ impl InboundQos2 {
     pub(crate) fn begin(
         &mut self,
         packet_id: PacketId,
-        duplicate: bool,
         max: usize,
     ) -> Result<Option<Qos2State>, TooManyPacketIds> {
-        if let Some(identity) = self.inherited.remove(&packet_id) {
-            if duplicate {
-                self.reopen(packet_id, identity);
-            } else {
-                self.unpersist(packet_id);
-            }
-        }
         let state = self.open.get(&packet_id).copied();
         match state {
             Some(Qos2State::Unconfirmed) => drop(self.open.insert(packet_id, Qos2State::Pending)),
@@ -322,7 +229,7 @@ impl InboundQos2 {
         let known = matches!(
             self.open.get(&packet_id),
             Some(Qos2State::Accepted(_) | Qos2State::Unconfirmed)
-        ) || self.inherited.remove(&packet_id).is_some();
+        );
         if known {
             self.remove(packet_id);
         }
@@ -347,36 +254,22 @@ mod tests {
     fn inbound_qos2_state_transitions() {
         let accepted = Qos2State::Accepted(ReasonCode::Success);
         let mut inbound = InboundQos2::default();
-        assert_eq!(inbound.begin(id(1), false, 64), Ok(None), "new");
+        assert_eq!(inbound.begin(id(1), 64), Ok(None), "new");
         assert!(!inbound.release(id(1)), "PUBREC has not been sent yet");
-        assert_eq!(
-            inbound.begin(id(1), false, 64),
-            Ok(Some(Qos2State::Pending))
-        );
+        assert_eq!(inbound.begin(id(1), 64), Ok(Some(Qos2State::Pending)));
         inbound.resolve(id(1), Some(accepted));
-        assert_eq!(
-            inbound.begin(id(1), false, 64),
-            Ok(Some(accepted)),
-            "a repeat"
-        );
+        assert_eq!(inbound.begin(id(1), 64), Ok(Some(accepted)), "a repeat");
         assert!(inbound.release(id(1)));
         assert!(!inbound.release(id(1)), "unknown now");
-        assert_eq!(
-            inbound.begin(id(1), false, 64),
-            Ok(None),
-            "the next message"
-        );
+        assert_eq!(inbound.begin(id(1), 64), Ok(None), "the next message");
         inbound.resolve(id(1), None);
         assert_eq!(
-            inbound.begin(id(1), false, 64),
+            inbound.begin(id(1), 64),
             Ok(None),
             "a rejection frees the identifier"
         );
         inbound.abandon(id(1));
-        assert_eq!(
-            inbound.begin(id(1), false, 64),
-            Ok(Some(Qos2State::Unconfirmed))
-        );
+        assert_eq!(inbound.begin(id(1), 64), Ok(Some(Qos2State::Unconfirmed)));
         assert_eq!(inbound.take_result(id(1)), None, "pending again");
     }
 
@@ -385,30 +278,27 @@ mod tests {
         let accepted = Qos2State::Accepted(ReasonCode::Success);
         let mut inbound = InboundQos2::default();
         for n in 1..=3 {
-            inbound.begin(id(n), false, 64).unwrap();
+            inbound.begin(id(n), 64).unwrap();
         }
         inbound.resolve(id(1), Some(accepted));
         inbound.release(id(1));
         inbound.abandon(id(1));
-        assert_eq!(inbound.begin(id(1), false, 64), Ok(None));
+        assert_eq!(inbound.begin(id(1), 64), Ok(None));
         inbound.resolve(id(2), Some(accepted));
         inbound.abandon(id(2));
-        assert_eq!(inbound.begin(id(2), false, 64), Ok(Some(accepted)));
+        assert_eq!(inbound.begin(id(2), 64), Ok(Some(accepted)));
         inbound.abandon(id(3));
-        assert_eq!(
-            inbound.begin(id(3), false, 64),
-            Ok(Some(Qos2State::Unconfirmed))
-        );
+        assert_eq!(inbound.begin(id(3), 64), Ok(Some(Qos2State::Unconfirmed)));
     }
 
     #[test]
     fn identifiers_are_bounded_but_duplicates_pass() {
         let mut inbound = InboundQos2::default();
         for n in 1..=64 {
-            assert_eq!(inbound.begin(id(n), false, 64), Ok(None));
+            assert_eq!(inbound.begin(id(n), 64), Ok(None));
         }
-        assert_eq!(inbound.begin(id(65), false, 64), Err(TooManyPacketIds));
-        assert!(inbound.begin(id(64), false, 64).is_ok());
+        assert_eq!(inbound.begin(id(65), 64), Err(TooManyPacketIds));
+        assert!(inbound.begin(id(64), 64).is_ok());
         assert_eq!(inbound.len(), 64);
     }
 
@@ -417,8 +307,7 @@ mod tests {
     fn open_identifiers_are_charged_to_the_budget() {
         let budget = crate::session::MemoryBudget::new(1 << 10);
         let mut inbound = InboundQos2::new(Persister::default(), budget.reservation());
-        let first_rejected =
-            (1..=u16::MAX).find(|n| inbound.begin(id(*n), false, usize::MAX).is_err());
+        let first_rejected = (1..=u16::MAX).find(|n| inbound.begin(id(*n), usize::MAX).is_err());
         assert_eq!(
             first_rejected,
             Some(1090),
@@ -432,9 +321,9 @@ mod tests {
     fn late_rejection_is_reported_once() {
         let rejected = Qos2State::Rejected(ReasonCode::QuotaExceeded);
         let mut inbound = InboundQos2::default();
-        inbound.begin(id(3), false, 64).unwrap();
+        inbound.begin(id(3), 64).unwrap();
         inbound.resolve_late(id(3), rejected);
-        assert_eq!(inbound.begin(id(3), false, 64), Ok(Some(rejected)));
+        assert_eq!(inbound.begin(id(3), 64), Ok(Some(rejected)));
         assert_eq!(inbound.len(), 0);
     }
 }

@@ -10,7 +10,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -22,8 +22,8 @@ use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
-    ConnectionHandle, DisconnectRequest, Journal, JournalToken, OrphanedPacketIds, Session,
-    SessionSlot, SessionSlots, view,
+    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Session, SessionSlot, SessionSlots,
+    view,
 };
 use crate::router::return_to_groups;
 use crate::store::StoredSession;
@@ -37,13 +37,12 @@ pub(crate) struct SessionTable {
     pub(super) shards: [Mutex<Entries>; SHARDS],
     pub(super) deadlines: Arc<Deadlines>,
     journal: Arc<dyn Journal>,
-    pub(super) orphaned_ids: Arc<OrphanedPacketIds>,
     /// The stored queues whose session rows are lost, until their clients connect.
     pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
     /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
     pub(crate) stores_all_wills: bool,
     pub(super) max_per_principal: AtomicUsize,
-    pub(super) takeovers_per_minute: AtomicU32,
+    pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
     pub(super) takeover_timeout: Duration,
 }
@@ -125,10 +124,9 @@ impl SessionTable {
             deadlines: Arc::default(),
             ownerless: Mutex::default(),
             stores_all_wills: false,
-            orphaned_ids: OrphanedPacketIds::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,
             max_per_principal: limits.max_sessions_per_principal.get().into(),
-            takeovers_per_minute: limits.takeovers_per_minute.as_u32().into(),
+            takeovers_per_minute: limits.takeovers_per_minute.get(),
             takeover_timeout: Duration::from_secs(5),
         }
     }
@@ -138,8 +136,6 @@ impl SessionTable {
         let per_principal = limits.max_sessions_per_principal.get();
         self.max_per_principal
             .store(per_principal, Ordering::Relaxed);
-        self.takeovers_per_minute
-            .store(limits.takeovers_per_minute.as_u32(), Ordering::Relaxed);
     }
 
     /// Returns all sessions, online and offline.
@@ -160,11 +156,6 @@ impl SessionTable {
     /// Returns the journal that persists sessions.
     pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
         &self.journal
-    }
-
-    /// Returns the QoS 2 identifiers left by non-persistent sessions.
-    pub(crate) fn orphaned_ids(&self) -> &OrphanedPacketIds {
-        &self.orphaned_ids
     }
 
     /// Returns the number of sessions, online and offline.

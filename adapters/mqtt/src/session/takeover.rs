@@ -26,7 +26,7 @@ use crate::router::Router;
 use crate::store::keys::{QueueId, StoredKey};
 
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
-/// The delay of a takeover above `limits.takeovers_per_minute`. It slows down two clients that
+/// The delay of a takeover above `takeovers_per_minute`. It slows down two clients that
 /// share an ID. Refusing them would also hit a device that sleeps without closing its connection.
 const FREQUENT_TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
@@ -57,8 +57,6 @@ pub(crate) struct SessionSettings {
     pub(crate) router: Weak<Router>,
     /// Whether persistent sessions are written to the store.
     pub(crate) durable: bool,
-    /// Whether the QoS 2 identifiers of a non-persistent session are remembered after it ends.
-    pub(crate) transient_dedup: bool,
 }
 
 /// An error acquiring a session.
@@ -197,7 +195,7 @@ impl SessionTable {
                     return Ok(guard);
                 }
             };
-            if !took_over && takeovers.len() > self.max_takeovers() {
+            if !took_over && takeovers.len() > self.takeovers_per_minute {
                 sleep(FREQUENT_TAKEOVER_DELAY).await;
             }
             existing.close(DisconnectRequest::TakenOver);
@@ -309,10 +307,7 @@ impl SessionTable {
     /// collide with those of the replaced session.
     fn create(&self, request: &SessionRequest, first_seq: u64) -> Arc<Session> {
         let durable = request.persistent && request.settings.durable;
-        // Compute the hash only if it is needed.
-        let stored =
-            (durable || request.settings.transient_dedup).then(|| StoredKey::of(&request.key));
-        let queue_id = stored.filter(|_| durable).map(QueueId::Session);
+        let queue_id = durable.then(|| QueueId::Session(StoredKey::of(&request.key)));
         let mut session = self.new_session(
             &request.table_key,
             &request.key,
@@ -320,14 +315,6 @@ impl SessionTable {
             queue_id,
         );
         session.start_at(first_seq);
-        match stored {
-            // The orphaned identifiers occupy rows that now belong to this session.
-            Some(stored) if durable => self
-                .orphaned_ids
-                .delete_stored(stored, self.orphaned_ids.take(stored)),
-            Some(stored) => session.inbound_qos2().inherit(&self.orphaned_ids, stored),
-            None => {}
-        }
         Arc::new(session)
     }
 
@@ -354,14 +341,10 @@ impl SessionTable {
         )
     }
 
-    fn max_takeovers(&self) -> usize {
-        self.takeovers_per_minute.load(Ordering::Relaxed) as usize
-    }
-
     /// Returns the recent takeovers including `now`. At most one more than the limit are kept.
     fn record_takeover(&self, past: &VecDeque<Instant>, now: Instant) -> VecDeque<Instant> {
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < TAKEOVER_WINDOW;
-        let excess = past.len().saturating_sub(self.max_takeovers());
+        let excess = past.len().saturating_sub(self.takeovers_per_minute);
         let kept = past.iter().copied().skip(excess).filter(is_recent);
         kept.chain([now]).collect()
     }

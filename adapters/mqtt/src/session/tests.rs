@@ -117,7 +117,6 @@ impl Fixture {
                 metrics: Arc::clone(&self.metrics),
                 router: Arc::downgrade(&self.router),
                 durable: self.durable,
-                transient_dedup: false,
             },
         };
         self.sessions.acquire(&request).await

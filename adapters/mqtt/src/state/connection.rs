@@ -190,7 +190,7 @@ impl Connection {
         let decoder_limits = Limits {
             max_packet_bytes: limits.max_packet_bytes.get(),
             max_connect_bytes: limits.max_connect_bytes,
-            strict_utf8: limits.strict_utf8,
+            strict_utf8: true,
         };
         Self {
             limits,

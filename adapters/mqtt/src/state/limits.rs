@@ -41,8 +41,6 @@ pub struct ServerLimits {
     pub max_inflight_out: u16,
     /// Maximum in-flight messages to a 3.1.1 client. Default 20.
     pub max_inflight_out_v311: u16,
-    /// Whether to reject control characters and noncharacters in strings. Default true.
-    pub strict_utf8: bool,
     /// The supported enhanced authentication method. Default none.
     pub auth_method: Option<&'static str>,
 }
@@ -64,7 +62,6 @@ impl Default for ServerLimits {
             max_user_property_bytes: 256 << 10,
             max_inflight_out: 64,
             max_inflight_out_v311: 20,
-            strict_utf8: true,
             auth_method: None,
         }
     }

@@ -52,8 +52,6 @@ pub(crate) struct LoadedState {
     pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
-    /// QoS 2 identifiers of non-persistent sessions.
-    pub(crate) orphaned_ids: HashMap<StoredKey, Vec<StoredPacketId>>,
     /// QoS 2 messages from other shards that may be sent again.
     pub(crate) exchanges: Vec<ExchangeId>,
 }
@@ -141,7 +139,6 @@ impl LoadedStore {
             batch: Batch::new(),
             missing_spares: Vec::new(),
             quarantined: 0,
-            orphaned_ids: HashMap::new(),
         };
         let heartbeat = scanner.heartbeat().await?;
         let clock = StoreClock::start(heartbeat.map(HeartbeatRow::reading));
@@ -182,7 +179,6 @@ impl LoadedStore {
             scanner.batch.push(Write::Delete(keys::body(*id)));
         }
         let retained = scanner.retained(&clock).await?;
-        let orphaned_ids = std::mem::take(&mut scanner.orphaned_ids);
         let exchanges = scanner.table(Table::Exchange).await?;
         if deletes_orphans {
             scanner.write_cleanup().await?;
@@ -205,7 +201,6 @@ impl LoadedStore {
                 ownerless,
                 shared_queues,
                 retained,
-                orphaned_ids,
                 exchanges: exchanges.into_iter().map(|(_, id)| id).collect(),
             },
         })
@@ -218,7 +213,6 @@ struct StoreScanner<'a> {
     batch: Batch,
     missing_spares: Vec<(Bytes, Bytes)>,
     quarantined: usize,
-    orphaned_ids: HashMap<StoredKey, Vec<StoredPacketId>>,
 }
 
 impl StoreScanner<'_> {
@@ -339,10 +333,7 @@ impl StoreScanner<'_> {
             // A session that ends with its connection is stored only for its will.
             match (sessions.get_mut(&owner)).filter(|session| session.row.expiry_secs > 0) {
                 Some(session) => session.received.push((packet_id, row.into())),
-                None => {
-                    let orphaned_ids = self.orphaned_ids.entry(owner).or_default();
-                    orphaned_ids.push((packet_id, row.into()));
-                }
+                None => self.batch.push(Write::Delete(key)),
             }
         }
         for (key, row) in self.table::<WillRow<'static>>(Table::Will).await? {

@@ -18,7 +18,7 @@ use crate::codec::{
     TopicName, UserProperties, Utf8Bytes, Version,
 };
 use crate::router::ExchangeId;
-use crate::session::{PayloadDigest, Qos2Identity};
+use crate::session::Qos2Identity;
 
 /// Format version of all rows.
 pub const VERSION: u8 = 1;
@@ -145,27 +145,29 @@ impl FilterRow {
 }
 
 /// An unreleased incoming QoS 2 identifier. Unlike the other rows, it is not a map.
+///
+/// The number is a digest of the message. Earlier versions wrote it, and it is ignored.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum ReceivedRow {
-    Local(Option<PayloadDigest>),
+    Local(Option<u64>),
     /// In a cluster with several shards.
-    Sharded(Option<PayloadDigest>, ExchangeId),
+    Sharded(Option<u64>, ExchangeId),
 }
 
 impl From<Qos2Identity> for ReceivedRow {
-    fn from(Qos2Identity { digest, exchange }: Qos2Identity) -> Self {
-        exchange.map_or(Self::Local(digest), |id| Self::Sharded(digest, id))
+    fn from(Qos2Identity { exchange }: Qos2Identity) -> Self {
+        exchange.map_or(Self::Local(None), |id| Self::Sharded(None, id))
     }
 }
 
 impl From<ReceivedRow> for Qos2Identity {
     fn from(row: ReceivedRow) -> Self {
-        let (digest, exchange) = match row {
-            ReceivedRow::Local(digest) => (digest, None),
-            ReceivedRow::Sharded(digest, id) => (digest, Some(id)),
+        let exchange = match row {
+            ReceivedRow::Local(_) => None,
+            ReceivedRow::Sharded(_, id) => Some(id),
         };
-        Self { digest, exchange }
+        Self { exchange }
     }
 }
 

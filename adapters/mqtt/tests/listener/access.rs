@@ -7,7 +7,7 @@ use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
-use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config, Qos0Refusal};
+use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 
 use crate::common::{
@@ -53,13 +53,12 @@ async fn connect_without_an_acl_rule_is_refused() {
     }
 }
 
-/// QoS 1 gets PUBACK 0x87. QoS 0 is dropped and counted, or disconnects the client if so
-/// configured.
+/// QoS 1 gets PUBACK 0x87. QoS 0 is dropped and counted.
 #[tokio::test]
 async fn unauthorized_publish_is_rejected_per_message() {
     let mut config = config();
     config.acl = vec![allow("anonymous", &["ok/#"], &["#"])];
-    let server = TestServer::with_config(config.clone()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     let mut observer = server.client("watch").await;
     observer.subscribe("#", QoS::AtMostOnce).await;
@@ -79,11 +78,6 @@ async fn unauthorized_publish_is_rejected_per_message() {
             .get(),
         2
     );
-    config.listeners[0].options.mqtt.qos0_refusal = Qos0Refusal::Disconnect;
-    let server = TestServer::with_config(config).await;
-    let mut a = server.client("a").await;
-    a.publish("secret", b"", QoS::AtMostOnce).await;
-    assert_eq!(a.wait_closed().await, Some(ReasonCode::NotAuthorized));
 }
 
 #[tokio::test]

@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::TransientDedup;
 
 use crate::common::client::message;
-use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, allow, config, eventually, push_route,
-};
+use crate::common::{Client, ConnectOptions, TestServer, allow, config, eventually, push_route};
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
@@ -201,54 +198,18 @@ async fn pubrec_waits_for_the_route() {
     assert_eq!(client.pubrec().await, (sent, ReasonCode::Success));
 }
 
+/// A session that ends with its connection takes its packet identifiers with it.
 #[tokio::test]
-async fn transient_dedup_detects_duplicates_across_sessions() {
-    for (dedup, killed) in [(false, false), (true, false), (true, true)] {
-        let disk = Disk::new();
-        let mut config = config();
-        config.listeners[0].options.mqtt.qos2_transient_dedup = match dedup {
-            true => TransientDedup::Durable,
-            false => TransientDedup::Memory,
-        };
-        let mut server = TestServer::with_disk(config.clone(), &disk).await;
-        let publish = |number, payload, dup| {
-            let mut publish = message("x", payload, QoS::ExactlyOnce);
-            (publish.packet_id, publish.dup) = (Some(id(number)), dup);
-            publish
-        };
-        let mut client = server.client("c").await;
-        for number in 1..=4 {
-            client.publish_with(publish(number, b"old", false)).await;
-            client.pubrec().await;
-        }
-        drop(client);
-        if killed {
-            server.kill().await;
-            server = TestServer::with_disk(config, &disk).await;
-        } else {
-            eventually("the session ends", || server.metrics.sessions.get() == 0).await;
-        }
-        let mut reader = server.client("r").await;
-        reader.subscribe("x", QoS::AtMostOnce).await;
-        let mut client = server.client("c").await;
-        client.publish_with(publish(1, b"old", true)).await;
-        assert_eq!(client.pubrec().await, (id(1), ReasonCode::Success));
-        client.publish_with(publish(2, b"new", false)).await;
-        client.pubrec().await;
-        // The client lost its state and reused the identifier for a new message, whose first
-        // transmission was lost.
-        client.publish_with(publish(4, b"newer", true)).await;
-        client.pubrec().await;
-        let known = match dedup {
-            true => ReasonCode::Success,
-            false => ReasonCode::PacketIdentifierNotFound,
-        };
-        assert_eq!(client.release(id(3)).await, known);
-        if !dedup {
-            assert_eq!(&reader.next_message().await.payload[..], b"old");
-        }
-        assert_eq!(&reader.next_message().await.payload[..], b"new", "{killed}");
-        let newer = reader.next_message().await.payload;
-        assert_eq!(&newer[..], b"newer", "{dedup} {killed}");
-    }
+async fn packet_identifiers_end_with_their_session() {
+    let server = TestServer::local().await;
+    let mut publish = message("x", b"old", QoS::ExactlyOnce);
+    publish.packet_id = Some(id(1));
+    let mut client = server.client("c").await;
+    client.publish_with(publish).await;
+    client.pubrec().await;
+    drop(client);
+    eventually("the session ends", || server.metrics.sessions.get() == 0).await;
+    let mut client = server.client("c").await;
+    let code = client.release(id(1)).await;
+    assert_eq!(code, ReasonCode::PacketIdentifierNotFound);
 }

@@ -328,22 +328,3 @@ async fn unknown_acknowledgements_keep_the_connection_open() {
     }
     client.ping().await;
 }
-
-#[tokio::test]
-async fn invalid_utf8_payload_is_rejected_when_validation_is_on() {
-    use weida_mqtt::codec::QoS;
-    let mut config = crate::common::config();
-    config.listeners[0].options.mqtt.validate_payload_utf8 = true;
-    let server = TestServer::with_config(config).await;
-    let mut client = server.client("c").await;
-    let cases: [(&[u8], ReasonCode); 2] = [
-        ("ä".as_bytes(), ReasonCode::NoMatchingSubscribers),
-        (b"\xff", ReasonCode::PayloadFormatInvalid),
-    ];
-    for (payload, code) in cases {
-        let mut publish = crate::common::client::message("x", payload, QoS::AtLeastOnce);
-        publish.properties.message.payload_is_utf8 = Some(true);
-        client.publish_with(publish).await;
-        assert_eq!(client.puback().await.1, code);
-    }
-}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_bridge::config::{Count, Size, Time};
+use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckOn, ConnectionState, DropCause, MemoryRouteTable, Outcome, Principal, Refusal, RouteTable,
@@ -268,7 +268,6 @@ async fn qos0_waiting_for_a_full_route_does_not_delay_pings() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.listeners[0].options.mqtt.qos0_block = Time::new(5000);
     config.ingress = vec![push_route("in", "in/#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
@@ -289,14 +288,13 @@ async fn qos0_waiting_for_a_full_route_does_not_delay_pings() {
     }
 }
 
-/// Reading pauses for `qos0_block`, after which each message is dropped and counted once.
+/// Reading pauses for 1 s, after which each message is dropped and counted once.
 #[tokio::test]
-async fn qos0_for_a_full_route_is_dropped_after_qos0_block() {
+async fn qos0_for_a_full_route_is_dropped_after_a_second() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let routes = route_table.clone();
     let mut config = config();
-    config.listeners[0].options.mqtt.qos0_block = Time::new(300);
     config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
@@ -312,10 +310,10 @@ async fn qos0_for_a_full_route_is_dropped_after_qos0_block() {
     client.ping().await;
     let waited = started.elapsed();
     assert!(
-        waited >= Duration::from_millis(250),
+        waited >= Duration::from_millis(950),
         "the socket was not read: {waited:?}"
     );
-    assert!(waited < Duration::from_secs(2));
+    assert!(waited < Duration::from_secs(3));
     client.publish("x", b"at once", QoS::AtMostOnce).await;
     let resumed_at = Instant::now();
     client.ping().await;
@@ -541,7 +539,7 @@ async fn routed_publish_completes_after_its_client_disconnects() {
 }
 
 /// Publishes beyond the limit are discarded; they were never acknowledged. A QoS 0 publish still
-/// waits only for `qos0_block`.
+/// waits only for 1 s.
 #[tokio::test]
 async fn pending_publishes_of_disconnected_clients_are_bounded() {
     let route_table = MemoryRouteTable::new();

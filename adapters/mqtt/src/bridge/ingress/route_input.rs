@@ -2,7 +2,7 @@
 //!
 //! Inputs are independent, so a full route delays only its own messages. QoS 1 and 2 messages stay
 //! unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no such
-//! limit: messages wait for up to `qos0_block`, and after that all but one are dropped until the
+//! limit: messages wait for up to `QOS0_WAIT`, and after that all but one are dropped until the
 //! route has capacity.
 
 use std::sync::Arc;
@@ -210,7 +210,7 @@ impl RouteInput {
         self.waiting_qos0 = self.waiting_qos0.min(backlog);
         self.qos0 = match self.qos0 {
             Qos0State::Flowing if self.waiting_qos0 > 0 => {
-                Qos0State::Waiting(now + routes.qos0_block)
+                Qos0State::Waiting(now + super::QOS0_WAIT)
             }
             Qos0State::Waiting(deadline) if deadline <= now => Qos0State::Dropping,
             state @ (Qos0State::Flowing | Qos0State::Waiting(_) | Qos0State::Dropping) => state,

@@ -73,7 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         defect: Option<PublishDefect>,
         (novelty, mut via): (Novelty, Option<Via>),
     ) -> RoutingResult {
-        let is_stored = publish.retain && !self.has_retain_as_published();
+        let is_stored = publish.retain && !self.dialect.has_retain_as_published();
         let session = &mut *self.session;
         session.endpoints.sanitize(publish);
         if !self.granted.version.is_v5() && novelty != Novelty::Unchanged {

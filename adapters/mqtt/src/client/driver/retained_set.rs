@@ -46,15 +46,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
     }
 
-    /// Returns whether live messages can have the RETAIN flag.
-    pub(super) fn has_retain_as_published(&self) -> bool {
-        let mqtt = self.session.broker.mqtt();
-        self.dialect.has_retain_as_published(mqtt)
-    }
-
     /// Records a message. Returns its novelty, and its loop markers if it is our own value.
     pub(super) fn classify(&mut self, publish: &Publish) -> (Novelty, Option<Via>) {
-        let is_flag_kept = self.has_retain_as_published();
+        let is_flag_kept = self.dialect.has_retain_as_published();
         // Some brokers accept the bridge bit and still clear the flag.
         if !publish.retain && is_flag_kept && !self.dialect.is_bridge {
             return (Novelty::Live, None);

@@ -21,7 +21,6 @@ fn granted(ids: bool) -> NegotiatedParams {
 
 const OPTIONS: SubscriberOptions = SubscriberOptions {
     no_local: true,
-    retain_as_published: true,
     retain_sync: false,
     lower_qos: false,
 };

@@ -16,7 +16,7 @@ use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,
     Violation,
 };
-use crate::config::{Qos0Refusal, V3DenyAction};
+use crate::config::V3DenyAction;
 use crate::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
 use crate::router::{Message, PublishContext, RetainedQuotaExceeded, Scope};
 use crate::session::{BlockedPublishSlot, JournalToken, StoreHealth};
@@ -46,9 +46,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         let qos = publish.qos;
         let arrival = match publish.packet_id {
-            Some(packet_id) if qos == QoS::ExactlyOnce => {
-                self.begin_exchange(packet_id, &publish)?
-            }
+            Some(packet_id) if qos == QoS::ExactlyOnce => self.begin_exchange(packet_id)?,
             _ => Qos2Arrival::First,
         };
         let serial = publish
@@ -155,13 +153,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && (!publish.retain || access.may_retain(&publish.topic));
         if !is_allowed && !access.is_route_reply(&publish.topic) {
             return Err(not_authorized());
-        }
-        if self.server.mqtt().validate_payload_utf8
-            && publish.properties.message.payload_is_utf8 == Some(true)
-            && std::str::from_utf8(&publish.payload).is_err()
-        {
-            let code = ReasonCode::PayloadFormatInvalid;
-            return Err(PublishRejection::new(code, RejectionCause::Malformed));
         }
         if is_skipped || publish.payload.len() > self.server.config.max_message_bytes() {
             return Err(PublishRejection::new(
@@ -317,13 +308,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let result = match verdict {
             PublishVerdict::Refused(rejection) => {
                 self.count_refused(rejection, qos);
-                let denied = rejection.code == ReasonCode::NotAuthorized;
-                if denied && self.server.mqtt().qos0_refusal == Qos0Refusal::Disconnect {
-                    return Err(CloseReason::with_code(
-                        CloseCause::NotAuthorized,
-                        ReasonCode::NotAuthorized,
-                    ));
-                }
                 return self.refuse_v311(rejection, None);
             }
             PublishVerdict::NoSubscribers => dispatched.result(),

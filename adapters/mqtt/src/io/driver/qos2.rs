@@ -4,9 +4,9 @@
 use super::super::acks::{PendingAck, PublishRejection, PublishVerdict};
 use super::super::handler::PublishHandlerFactory;
 use super::{CloseReason, ConnectionDriver};
-use crate::codec::{Packet, PacketId, Publish, QoS, ReasonCode};
+use crate::codec::{Packet, PacketId, QoS, ReasonCode};
 use crate::metrics::{CloseCause, RejectionCause};
-use crate::session::{JournalToken, Qos2State, payload_digest};
+use crate::session::{JournalToken, Qos2State};
 
 /// Classification of an incoming QoS 2 PUBLISH.
 pub(super) enum Qos2Arrival {
@@ -20,11 +20,7 @@ pub(super) enum Qos2Arrival {
 }
 
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
-    pub(super) fn begin_exchange(
-        &self,
-        packet_id: PacketId,
-        publish: &Publish,
-    ) -> Result<Qos2Arrival, CloseReason> {
+    pub(super) fn begin_exchange(&self, packet_id: PacketId) -> Result<Qos2Arrival, CloseReason> {
         let max = if self.is_v5() {
             self.server.mqtt().receive_maximum.get()
         } else {
@@ -32,12 +28,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             // instead.
             usize::from(u16::MAX)
         };
-        let compares_digests = self.session.inbound_qos2().needs_digest();
-        let digest = compares_digests.then(|| payload_digest(publish));
-        let mut received = self.session.inbound_qos2();
-        let is_duplicate = received.is_duplicate(packet_id, publish.dup, digest);
-        let previous = received.begin(packet_id, is_duplicate, max);
-        drop(received);
+        let previous = self.session.inbound_qos2().begin(packet_id, max);
         Ok(match previous {
             Ok(None) => Qos2Arrival::First,
             Ok(Some(Qos2State::Unconfirmed)) => Qos2Arrival::RetryRoutes,

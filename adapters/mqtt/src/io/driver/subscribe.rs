@@ -20,6 +20,8 @@ use crate::metrics::{Operation, RejectionCause};
 use crate::router;
 use crate::session::JournalToken;
 
+/// Maximum number of filters in one SUBSCRIBE.
+const MAX_FILTERS_PER_PACKET: usize = 10_000;
 /// Number of rejected filters per connection that are logged at info level.
 const MAX_LOGGED_FILTERS: u8 = 16;
 /// A session with more filters than this may not use the last quarter of `max_filters_total`, so
@@ -31,7 +33,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
         let (mut commit, mut registrations) = (JournalToken::COMMITTED, Vec::new());
         for (index, subscription) in subscribe.filters.iter().enumerate() {
-            let code = if index < self.server.limits.max_filters_per_packet.get() {
+            let code = if index < MAX_FILTERS_PER_PACKET {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
             } else {
                 Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
