@@ -14,7 +14,7 @@ use crate::rabbit::proton;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zeromq_socket_keeps_its_port_and_its_peers() {
     let admin = free_port();
-    let configuration = |topic: &str, backlog: u32, limit: &str| {
+    let configuration = |topic: &str, rcvhwm: u32, limit: &str| {
         format!(
             r##"
 [gateway]
@@ -32,7 +32,7 @@ protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "pull"
 auth = ["anonymous"]
-zmq = {{ backlog = {backlog} }}
+zmq = {{ rcvhwm = {rcvhwm} }}
 [[route]]
 name = "work"
 from = {{ socket = "jobs" }}
@@ -73,11 +73,11 @@ bind = "127.0.0.1:{admin}"
         ("two", 50, "1MiB"),
         ("two", 50, "2MiB"),
     ];
-    for (round, (topic, backlog, limit)) in rounds.into_iter().enumerate() {
+    for (round, (topic, rcvhwm, limit)) in rounds.into_iter().enumerate() {
         reload(
             &mut gateway,
             folder.path(),
-            &configuration(topic, backlog, limit),
+            &configuration(topic, rcvhwm, limit),
         );
         let generation = f64::from(u32::try_from(round + 2).unwrap());
         gateway.wait_for_metric(GENERATION, generation).await;

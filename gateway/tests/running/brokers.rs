@@ -314,7 +314,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
         pattern = 'push'
         bind = 'tcp://127.0.0.1:0'
         auth = ['anonymous']
-        zmq = {{ backlog = 100 }}
+        zmq = {{ rcvhwm = 100 }}
         [[acl]]
         principals = ['anonymous']
         listener = 'workers'
@@ -333,7 +333,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     };
     // Replace the listener's socket first, to check that a replacement is kept across later reloads
     // too.
-    gateway.reload_with("backlog = 100", "backlog = 50");
+    gateway.reload_with("rcvhwm = 100", "rcvhwm = 50");
     send(0).await;
     wait_until(|| gateway.metric("route_received_total") >= 10.0);
     gateway.reload_with("max_hops = 4", "max_hops = 5");

@@ -15,6 +15,9 @@ const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.l
 const USE_DECLARE: &str = "write `declare = {}`, or `topology = \"off\"` to declare nothing";
 const FIXED: &str = "this limit is now fixed";
 const FIXED_KEEPALIVE: &str = "TCP keepalive is always on, with three probes 5 s apart";
+const FIXED_LINGER: &str = "a closing socket keeps sending for 1 s";
+const DUAL_STACK: &str = "`*` binds IPv4 and IPv6, and `0.0.0.0` binds only IPv4";
+const REFUSAL_DELAY: &str = "a peer that is refused repeatedly is delayed";
 const SYSTEM_DEFAULT: &str = "sockets use the setting of the operating system";
 
 const AMQP: &[&str] = &["amqp091", "amqp10"];
@@ -133,11 +136,20 @@ const ROWS: &[Row] = &[
     // ZeroMQ
     row("route.from", "prefix", Renamed("topic")).only(&["zmq"]),
     row("route.from", "demand", Renamed("subscribe_on_demand")).only(&["zmq"]),
+    row("route.to", "prefix_match",
+        Obsolete("a subscription's prefix may end inside a segment")).only(&["zmq"]),
     row("listener", "zmq.tcp_keepalive", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
     row("listener", "zmq.tcp_keepalive_intvl", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
     row("listener", "zmq.tcp_keepalive_cnt", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
     row("listener", "zmq.tcp_maxrt", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
     row("listener", "zmq.tos", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("listener", "zmq.tcp_keepalive_idle", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("listener", "zmq.sndbuf", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("listener", "zmq.rcvbuf", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("listener", "zmq.backlog", Obsolete(FIXED)).only(&["zmq"]),
+    row("listener", "zmq.linger", Obsolete(FIXED_LINGER)).only(&["zmq"]),
+    row("listener", "zmq.ipv6", Obsolete(DUAL_STACK)).only(&["zmq"]),
+    row("listener", "zmq.refuse_hold_down", Obsolete(REFUSAL_DELAY)).only(&["zmq"]),
     row("listener", "zmq.heartbeat_ttl",
         Obsolete("peers use their own heartbeat timeout")).only(&["zmq"]),
     row("broker", "zmq.tcp_keepalive", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
@@ -145,6 +157,13 @@ const ROWS: &[Row] = &[
     row("broker", "zmq.tcp_keepalive_cnt", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
     row("broker", "zmq.tcp_maxrt", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
     row("broker", "zmq.tos", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("broker", "zmq.tcp_keepalive_idle", Obsolete(FIXED_KEEPALIVE)).only(&["zmq"]),
+    row("broker", "zmq.sndbuf", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("broker", "zmq.rcvbuf", Obsolete(SYSTEM_DEFAULT)).only(&["zmq"]),
+    row("broker", "zmq.backlog", Obsolete(FIXED)).only(&["zmq"]),
+    row("broker", "zmq.linger", Obsolete(FIXED_LINGER)).only(&["zmq"]),
+    row("broker", "zmq.ipv6", Obsolete(DUAL_STACK)).only(&["zmq"]),
+    row("broker", "zmq.refuse_hold_down", Obsolete(REFUSAL_DELAY)).only(&["zmq"]),
     row("broker", "zmq.heartbeat_ttl",
         Obsolete("peers use their own heartbeat timeout")).only(&["zmq"]),
 

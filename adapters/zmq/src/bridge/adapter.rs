@@ -16,7 +16,7 @@ use weida_bridge::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
 use super::check::{TableChecker, parse_key};
-use super::config::{Curve, Options, PrefixMatch, Sink, Source};
+use super::config::{Curve, Options, Sink, Source};
 use super::settings::{ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
 use super::topics::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, route_ends, setup};
@@ -30,6 +30,10 @@ const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
 
 /// The default of `queue_bytes`.
 const QUEUE_BYTES: usize = 1 << 20;
+/// The length of the kernel's queue of connections to accept.
+const LISTEN_BACKLOG: i32 = 4096;
+/// The idle time before the first TCP keepalive probe.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
 /// Returns the adapters for ZeroMQ listeners and brokers.
 #[must_use]
@@ -105,7 +109,6 @@ impl SocketRole for ListenerConfig {
     ) -> Result<Side, ComponentError> {
         let (common, options) = (&spec.instance().common, &spec.instance().options);
         socket.max_peers = common.max_sessions.map_or(MAX_PEERS, |max| max.get());
-        socket.refuse_hold_down = options.zmq.refuse_hold_down.map(|time| time.get());
         if let Some(timeout) = common.handshake_timeout {
             socket.handshake_ivl = timeout.get();
         }
@@ -342,18 +345,14 @@ fn socket_options(options: &Options) -> SocketOptions {
         send_hwm: tuning.sndhwm.map_or(send_hwm, |count| count.get()),
         recv_hwm: tuning.rcvhwm.get(),
         queue_bytes: queue_bytes(options),
-        linger: tuning.linger.get(),
         heartbeat_ivl: tuning
             .heartbeat_ivl
             .map_or(Duration::ZERO, |time| time.get()),
         heartbeat_timeout: tuning.heartbeat_timeout.map(|time| time.get()),
-        backlog: tuning.backlog.as_u16().into(),
-        ipv6: tuning.ipv6,
-        send_buffer_bytes: tuning.sndbuf.map(|size| size.get()),
-        recv_buffer_bytes: tuning.rcvbuf.map(|size| size.get()),
+        backlog: LISTEN_BACKLOG,
         keepalive: Keepalive {
             enabled: Some(true),
-            idle: Some(tuning.tcp_keepalive_idle.get()),
+            idle: Some(KEEPALIVE_IDLE),
             interval: Some(Duration::from_secs(5)),
             count: Some(3),
         },
@@ -390,7 +389,6 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
         topic_separator: end.config.topic_separator,
-        strict_prefixes: end.config.prefix_match == PrefixMatch::Strict,
         blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss,
         feeds_wait: end.spec.sets_on_unroutable,
         max_pending: end.spec.max_pending_replies,

@@ -38,9 +38,6 @@ impl TableChecker<'_> {
         let subject = "a ZeroMQ listener";
         self.reject(&["zmq.bind", "zmq.routing_id", "zmq.probe_router"], subject);
         self.reject(&["curve.server_key"], subject);
-        if options.pattern.socket_type() != SocketType::XPub {
-            self.reject(&["zmq.refuse_hold_down"], &describe_socket(options));
-        }
         if common.bind.is_empty() {
             report!(self.out, error "E020" at self.section.value("bind"), "`bind` has no address";
                 help: "write `bind = \"tcp://127.0.0.1:5555\"`");
@@ -114,10 +111,7 @@ impl TableChecker<'_> {
     pub(super) fn check_broker(mut self, common: &BrokerConfig, options: &mut Options) {
         let subject = "a ZeroMQ broker";
         self.reject(&["zmq.connect", "zmq.allow_insecure"], subject);
-        self.reject(
-            &["zmq.refuse_hold_down", "curve.allowed_keys_file"],
-            subject,
-        );
+        self.reject(&["curve.allowed_keys_file"], subject);
         if options.pattern.socket_type() != SocketType::Dealer {
             self.reject(
                 &["zmq.routing_id", "zmq.probe_router"],

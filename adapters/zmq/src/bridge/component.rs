@@ -22,8 +22,9 @@ use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::listen::open_tcp;
 use crate::error::Error;
 
-/// The upper bound of `linger`. The gateway reserves the last second of a drain for closing.
-const MAX_LINGER: Duration = Duration::from_secs(1);
+/// How long a closing socket keeps sending its queues. The gateway reserves the last second of a
+/// drain for this.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// The handle to a ZeroMQ listener or broker. It does not keep the socket open.
 #[derive(Debug)]
@@ -46,7 +47,7 @@ impl ZmqSocket {
     /// Creates a socket and reserves a listener's addresses. Peers are served once the task runs.
     ///
     /// On shutdown, the task stops reading from its peers, waits for pending replies until
-    /// `drain_timeout`, and sends its queues for at most `linger`.
+    /// `drain_timeout`, and sends its queues for at most 1 s.
     ///
     /// # Errors
     ///
@@ -187,8 +188,7 @@ impl SocketTask {
         }
         drop(timeout_at(drain_deadline(), forwarding.join_next()).await);
         forwarding.shutdown().await;
-        let linger = socket_context.config.options.linger.min(MAX_LINGER);
-        socket_context.zmq_context.shutdown(linger).await;
+        socket_context.zmq_context.shutdown(LINGER).await;
         monitoring.shutdown().await;
         socket_context.metrics.close(&socket_context.socket.shared);
         match early_exit {

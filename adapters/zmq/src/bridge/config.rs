@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{
-    Bind, Count, FilePath, GIB, HOUR, KIB, OneOrMany, SECOND, Secret, Size, Time,
-};
+use weida_bridge::config::{Bind, Count, FilePath, GIB, HOUR, KIB, OneOrMany, Secret, Size, Time};
 
 use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::CurveKey;
@@ -73,12 +71,6 @@ pub struct Tuning {
     pub heartbeat_ivl: Option<Time<0, HOUR>>,
     /// How long to wait for traffic after a ping. The default is `heartbeat_ivl`.
     pub heartbeat_timeout: Option<Time<1, HOUR>>,
-    /// The idle time before the first TCP keepalive probe. Three probes follow, 5 s apart.
-    #[default(Time::new(10 * SECOND))]
-    pub tcp_keepalive_idle: Time<SECOND, HOUR>,
-    /// How long a closing socket keeps sending its queues. Values above 1 s act as 1 s.
-    #[default(Time::new(SECOND))]
-    pub linger: Time<0, HOUR>,
     /// Listeners only: endpoints to connect to as well. The ACL rules apply to those peers too.
     pub connect: OneOrMany<String>,
     /// Brokers only: endpoints to bind as well. Peers that connect there are fully trusted.
@@ -87,19 +79,6 @@ pub struct Tuning {
     pub routing_id: Option<String>,
     /// `dealer` and `req` brokers only: sends an empty message on every new connection.
     pub probe_router: bool,
-    /// `pub` and `xpub` listeners only: for this long, a refused key or user is rejected in the
-    /// handshake, which stops libzmq from reconnecting. The default is off.
-    pub refuse_hold_down: Option<Time<1, HOUR>>,
-    /// Whether the address `*` binds IPv6 as well as IPv4.
-    #[default(true)]
-    pub ipv6: bool,
-    /// The length of the kernel's queue of connections to accept.
-    #[default(Count::new(4096))]
-    pub backlog: Count<1, 65_535>,
-    /// The size of the kernel's send buffer. The default is the system's.
-    pub sndbuf: Option<Size<KIB, GIB>>,
-    /// The size of the kernel's receive buffer. The default is the system's.
-    pub rcvbuf: Option<Size<KIB, GIB>>,
 }
 
 /// A ZeroMQ socket as the source of a route.
@@ -143,8 +122,6 @@ pub struct Sink {
     pub topic_encoding: TopicEncoding,
     /// The character between the segments of a topic frame.
     pub topic_separator: TopicSeparator,
-    /// `pub` only: the handling of a subscription whose prefix ends inside a topic segment.
-    pub prefix_match: PrefixMatch,
     /// The parsed form of `frames`.
     #[serde(skip)]
     pub(super) layout: FrameLayout,
@@ -159,15 +136,4 @@ pub enum OnError {
     Silent,
     /// Three frames: `ERR`, a code and a description.
     Frames,
-}
-
-/// The handling of a subscription whose prefix ends inside a topic segment.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum PrefixMatch {
-    /// The gateway subscribes to the complete segments, and applies the exact prefix itself.
-    #[default]
-    Refilter,
-    /// The gateway rejects the subscriber.
-    Strict,
 }

@@ -67,8 +67,7 @@ labels! {
     RejectReason {
         /// No ACL rule allows the operation.
         NotAllowed = "not allowed",
-        /// The prefix is not UTF-8, cannot match any route, or ends inside a segment on a strict
-        /// route.
+        /// The prefix is not UTF-8, or cannot match any route.
         BadPrefix = "bad prefix",
         /// The per-connection or total subscription limit is reached.
         Limit = "limit",

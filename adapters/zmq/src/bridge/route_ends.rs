@@ -113,9 +113,6 @@ pub(super) fn sink_caps<R: SocketRole>(
     let (options, section) = (&cx.instance().options, cx.section);
     let is_publisher = options.pattern.has_topics();
     sink.layout = check_common_keys(sink.frames.as_deref(), false, cx, out);
-    if !is_publisher {
-        section.reject(&["prefix_match"], &describe_socket(options), out);
-    }
     let source = cx.scope.source;
     let is_from_sub = source.is_some_and(|caps| !caps.is_queue && SYNTAXES.contains(caps.syntax));
     let writes_topic = sink.layout == FrameLayout::Auto && (is_publisher || is_from_sub);

@@ -154,8 +154,6 @@ pub struct SinkRoute {
     pub topic_encoding: TopicEncoding,
     /// The character between the segments of a topic frame.
     pub topic_separator: TopicSeparator,
-    /// PUB: whether to reject a prefix that ends inside a topic segment.
-    pub strict_prefixes: bool,
     /// PUB: whether a message waits while all its subscribers are at their high-water mark.
     /// Otherwise it is dropped.
     pub blocks_when_full: bool,

@@ -33,7 +33,6 @@ pub(super) struct SubscriptionTable {
 struct RouteFilters {
     route_filter: Filter,
     syntax: &'static TopicSyntax,
-    strict: bool,
     /// Whether the route also publishes messages without a topic, whose first frame may match any
     /// prefix.
     has_untitled: bool,
@@ -51,7 +50,6 @@ impl SubscriptionTable {
         let source = |route: &SinkRoute| RouteFilters {
             route_filter: weida_filter(&route.route),
             syntax: route.topic_separator.syntax(),
-            strict: route.strict_prefixes,
             has_untitled: route.frames == FrameLayout::Auto
                 && weida_filter(&route.route).matches(""),
             preserves_topics: route.route.topic.is_identity()
@@ -106,7 +104,7 @@ impl SubscriptionTable {
         let is_covered = coverage
             .iter()
             .any(|coverage| matches!(coverage, PrefixCoverage::Filter(_)));
-        if !is_covered || coverage.contains(&PrefixCoverage::MidSegment) {
+        if !is_covered {
             return Err(RejectReason::BadPrefix);
         }
         let mut added = false;
@@ -215,7 +213,7 @@ impl RouteFilters {
     fn coverage(&self, prefix: &[u8]) -> PrefixCoverage {
         let is_binary = self.has_untitled && str::from_utf8(prefix).is_err();
         if self.preserves_topics && !is_binary {
-            cover_prefix(self.syntax, &self.route_filter, prefix, self.strict)
+            cover_prefix(self.syntax, &self.route_filter, prefix)
         } else {
             PrefixCoverage::Filter(self.route_filter.clone())
         }
@@ -238,7 +236,6 @@ mod tests {
             frames: FrameLayout::TopicPayload,
             topic_encoding: TopicEncoding::Refuse,
             topic_separator: TopicSeparator::Dot,
-            strict_prefixes: false,
             blocks_when_full: false,
             feeds_wait: false,
             max_pending: 1,
@@ -308,13 +305,6 @@ mod tests {
             subscriptions.add(3, &prefix("eu.b.")),
             Err(RejectReason::Limit)
         );
-        let strict = SinkRoute {
-            strict_prefixes: true,
-            ..route("#", "{topic}")
-        };
-        let mut subscriptions = SubscriptionTable::new(&limits, [&strict]);
-        assert_eq!(subscriptions.add(1, &prefix("eu")), bad);
-        assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weida_bridge::names::PostFilter;
 use weida_bridge::{DropCause, TopicSyntax, WEIDA};
 use weida_core::Filter;
 
@@ -117,8 +116,6 @@ pub(super) enum PrefixCoverage {
     NoMatch,
     /// The prefix is not UTF-8.
     BadPrefix,
-    /// The prefix ends inside a segment and the route is strict.
-    MidSegment,
 }
 
 /// Finds a filter within `route_filter` that covers `prefix`. The filter may match more topics than
@@ -127,7 +124,6 @@ pub(super) fn cover_prefix(
     syntax: &TopicSyntax,
     route_filter: &Filter,
     prefix: &[u8],
-    strict: bool,
 ) -> PrefixCoverage {
     let Ok(prefix) = std::str::from_utf8(prefix) else {
         return PrefixCoverage::BadPrefix;
@@ -136,9 +132,6 @@ pub(super) fn cover_prefix(
     let Ok(cover) = syntax.prefix_cover(&WEIDA, prefix) else {
         return PrefixCoverage::Filter(route_filter.clone());
     };
-    if strict && cover.post_filter == PostFilter::Refilter {
-        return PrefixCoverage::MidSegment;
-    }
     if is_subset(&cover.filter, route_filter) {
         return PrefixCoverage::Filter(
             Filter::new(cover.filter).unwrap_or_else(|_| route_filter.clone()),
@@ -235,43 +228,32 @@ mod tests {
             ("a.b#.", "a.*.#"),
         ] {
             assert_eq!(
-                cover_prefix(&ZEROMQ, &all, prefix.as_bytes(), false),
+                cover_prefix(&ZEROMQ, &all, prefix.as_bytes()),
                 covered_by(filter),
                 "{prefix}"
             );
         }
         assert_eq!(
-            cover_prefix(&ZEROMQ, &all, b"ticks.", true),
-            covered_by("ticks.#")
-        );
-        assert_eq!(
-            cover_prefix(&ZEROMQ, &all, b"ticks.E", true),
-            PrefixCoverage::MidSegment
-        );
-        assert_eq!(
-            cover_prefix(&ZEROMQ, &all, b"\xff", false),
+            cover_prefix(&ZEROMQ, &all, b"\xff"),
             PrefixCoverage::BadPrefix
         );
+        assert_eq!(cover_prefix(&ZEROMQ, &all, &[b'a'; 400]), covered_by("#"));
         assert_eq!(
-            cover_prefix(&ZEROMQ, &all, &[b'a'; 400], false),
-            covered_by("#")
-        );
-        assert_eq!(
-            cover_prefix(&ZEROMQ, &all, &[&[b'a'; 400][..], b"."].concat(), false),
+            cover_prefix(&ZEROMQ, &all, &[&[b'a'; 400][..], b"."].concat()),
             covered_by("#")
         );
         let plant = Filter::new("plant.*.temp").unwrap();
         assert_eq!(
-            cover_prefix(&ZEROMQ, &plant, b"plant.", false),
+            cover_prefix(&ZEROMQ, &plant, b"plant."),
             covered_by("plant.*.temp")
         );
         assert_eq!(
-            cover_prefix(&ZEROMQ, &plant, b"ticks.", false),
+            cover_prefix(&ZEROMQ, &plant, b"ticks."),
             PrefixCoverage::NoMatch
         );
         let below = Filter::new("plant.#").unwrap();
         assert_eq!(
-            cover_prefix(&ZEROMQ, &below, b"plant.7.", false),
+            cover_prefix(&ZEROMQ, &below, b"plant.7."),
             covered_by("plant.7.#")
         );
     }
@@ -286,7 +268,7 @@ mod tests {
             let all = Filter::new("#").unwrap();
             let end = cut.min(topic.len());
             let weida = ZEROMQ.name_to(&WEIDA, &topic).unwrap();
-            match cover_prefix(&ZEROMQ, &all, &topic.as_bytes()[..end], false) {
+            match cover_prefix(&ZEROMQ, &all, &topic.as_bytes()[..end]) {
                 PrefixCoverage::Filter(filter) => {
                     prop_assert!(filter.matches(&weida), "{} {weida}", filter.as_str());
                 }

@@ -162,7 +162,6 @@ async fn unsupported_subscriptions_get_distinct_reasons() {
     let _source = route_table.add_egress("out", 16);
     let mut config = publisher();
     config.routes.sinks[0].route.filters = vec!["eu.#".into()];
-    config.routes.sinks[0].strict_prefixes = true;
     config.socket.limits.max_filters_per_session = Count::new(2);
     let adapter = TestAdapter::start(config, &route_table).await;
     let rejection_reason = async |prefixes: &[&str]| {
@@ -183,18 +182,13 @@ async fn unsupported_subscriptions_get_distinct_reasons() {
         "no route has such topics"
     );
     assert_eq!(
-        rejection_reason(&["eu.d"]).await,
-        "bad prefix",
-        "in the middle of a segment"
-    );
-    assert_eq!(
         rejection_reason(&["eu.a.", "eu.b.", "eu.c."]).await,
         "limit"
     );
     route_table.accept_subscriptions(false);
     assert_eq!(rejection_reason(&["eu.a."]).await, "upstream refused");
     for (reason, count) in [
-        (RejectReason::BadPrefix, 2),
+        (RejectReason::BadPrefix, 1),
         (RejectReason::Limit, 1),
         (RejectReason::UpstreamRefused, 1),
     ] {

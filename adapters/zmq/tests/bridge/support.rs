@@ -201,7 +201,6 @@ pub(crate) fn sink_route(id: &str, pattern: Pattern, frames: FrameLayout) -> Sin
         frames,
         topic_encoding: TopicEncoding::Refuse,
         topic_separator: TopicSeparator::Dot,
-        strict_prefixes: false,
         blocks_when_full: false,
         feeds_wait: false,
         max_pending: 4096,

@@ -21,8 +21,8 @@ listener = "quotes"
 subscribe = ["eu."]
 [[route]]
 name = "quotes"
-from = { weida = "weida://sha256:abababababababababababababababababababababababababababababababab@127.0.0.1:9/quotes", pattern = "subscribe" }
-to = { socket = "quotes", prefix_match = "strict" }
+from = { weida = "weida://sha256:abababababababababababababababababababababababababababababababab@127.0.0.1:9/quotes", pattern = "subscribe", topic = "eu.fr.#" }
+to = { socket = "quotes" }
 delivery = "at-most-once"
 "#;
 
@@ -32,7 +32,7 @@ delivery = "at-most-once"
 async fn subscription_is_rejected_with_its_reason() {
     let gateway = gateway(QUOTES).await;
     let endpoint = endpoint_of(&gateway, "quotes").await;
-    for (prefix, reason) in [("us.", "not allowed"), ("eu.de", "bad prefix")] {
+    for (prefix, reason) in [("us.", "not allowed"), ("eu.de.", "bad prefix")] {
         let context = Context::new();
         let subscriber = SubSocket::new(&context).unwrap();
         let mut events = subscriber.monitor(EventKind::all());
