@@ -29,7 +29,7 @@ name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
-amqp = { strict_terminus = true, disclose = true }
+amqp = { anonymous_relay = true, disclose = true }
 
 [[broker]]
 name = "rabbit"
@@ -45,7 +45,7 @@ amqp = { idle_timeout = "1m" }
 
 [[route]]
 name = "bus-in"
-from = { broker = "bus", address = "/queues/invoices", credit = 64, settle = "second" }
+from = { broker = "bus", address = "/queues/invoices", credit = 64 }
 to = { weida = "weida://hub:7443/invoices", pattern = "push" }
 
 [[route]]
@@ -216,7 +216,7 @@ fn invalid_settings_have_the_expected_code() {
             "E008",
         ),
         (
-            "strict_terminus = true",
+            "anonymous_relay = true",
             "durable_terminus = \"store\"",
             "E055",
         ),
@@ -391,7 +391,6 @@ fn errors_name_the_offending_key() {
             "\"orders-in\"\ndead_letter.to = \"broker\"",
             "dead_letter.to",
         ),
-        ("credit = 10", "settle = \"second\"", "settle"),
         ("weida = \"/shipments\"", "weida = \"/{topic}\"", "weida"),
         (
             "/uploads\", credit",
@@ -404,7 +403,7 @@ fn errors_name_the_offending_key() {
             "allow_plaintext_password",
         ),
         (
-            "amqp = { strict_terminus = true, disclose = true }",
+            "amqp = { anonymous_relay = true, disclose = true }",
             "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\n\
              engine = 'memory'",
             "durable_terminus",

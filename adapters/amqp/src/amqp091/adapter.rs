@@ -56,9 +56,7 @@ impl Adapter for Amqp091Broker {
             Mechanism::External => Sasl::External,
         };
         broker::check(&instance.common, sasl, section, out);
-        check::length(section, "amqp.connection_name", 1..=200, "E007", out);
-        amqp.connection_name
-            .get_or_insert_with(|| settings.name.to_string());
+        amqp.connection_name = Some(settings.name.to_string());
         // RabbitMQ must drop the consumers of a gateway that hangs before another takes over, or
         // they would share the queue and reorder it. That takes up to three intervals.
         if let Some(lease) = settings.cluster_lease {

@@ -34,7 +34,8 @@ pub struct AmqpOptions {
     /// cluster, it is at most a quarter of `cluster.lease`.
     #[default(Time::new(10 * SECOND))]
     pub heartbeat: Time<SECOND, HOUR>,
-    /// The name that the broker shows for the connections. The default is `gateway.name`.
+    /// The name that the broker shows for the connections, which is `gateway.name`.
+    #[serde(skip)]
     pub connection_name: Option<String>,
     /// Writes `username` into the `user-id` property of each message.
     pub set_user_id: bool,
@@ -213,9 +214,7 @@ pub struct Exchange {
     pub durable: bool,
     /// Whether the exchange or queue is deleted with its last binding or consumer.
     pub auto_delete: bool,
-    /// The exchange for messages that match no binding.
-    pub alternate_exchange: Option<String>,
-    /// Further arguments.
+    /// Further arguments, such as `alternate-exchange`.
     pub arguments: BTreeMap<String, Argument>,
 }
 

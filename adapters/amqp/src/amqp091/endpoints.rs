@@ -330,13 +330,12 @@ impl SinkConfig {
             report!(out, error "E031" at section.key("exchange"),
                 "the gateway cannot declare a queue whose name depends on the message";
                 help: "replace `exchange` and the routing key with `queue = \"NAME\"`");
-        } else if let (Some(_), Some(properties)) = (self.fixed_queue(), &self.declare) {
-            section.reject(&["declare.alternate_exchange"], "a queue", out);
-            if let (None, Some(kind)) = (queue_kind(properties), &properties.kind) {
-                report!(out, error "E008" at section.value("declare.type"),
-                    "{kind:?} is not a queue type";
-                    help: "set `type` to \"classic\", \"quorum\" or \"stream\"");
-            }
+        } else if let (Some(_), Some(properties)) = (self.fixed_queue(), &self.declare)
+            && let (None, Some(kind)) = (queue_kind(properties), &properties.kind)
+        {
+            report!(out, error "E008" at section.value("declare.type"),
+                "{kind:?} is not a queue type";
+                help: "set `type` to \"classic\", \"quorum\" or \"stream\"");
         }
     }
 }

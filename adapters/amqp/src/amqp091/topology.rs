@@ -79,8 +79,7 @@ impl Exchange {
     }
 
     fn arguments(&self) -> Table {
-        let alternate = ("alternate-exchange", self.alternate_exchange.as_deref());
-        argument_table(&self.arguments, &[alternate])
+        argument_table(&self.arguments, &[])
     }
 }
 

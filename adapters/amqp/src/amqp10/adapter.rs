@@ -20,7 +20,7 @@ use super::acl::AddressPattern;
 use super::component::ListenerHandle;
 use super::config::{
     Config, DurableTerminus, EgressRoute, IngressRoute, ListenerOptions, ListenerSettings,
-    SettleMode, SinkConfig, SourceConfig, default_topic, removed_headers, strip_slash,
+    SinkConfig, SourceConfig, default_topic, removed_headers, strip_slash,
 };
 use super::server::Server;
 use super::termini::TerminusRegistry;
@@ -122,10 +122,6 @@ impl Adapter for Amqp10Listener {
         out: &mut Diagnostics,
     ) -> SourceCaps {
         check_address(&source.address, cx.section, out);
-        if source.settle == SettleMode::Second {
-            report!(out, error "E031" at cx.section.value("settle"),
-                "an AMQP listener always settles first"; help: "remove `settle`");
-        }
         SourceCaps {
             is_queue: true,
             has_user_names: cx

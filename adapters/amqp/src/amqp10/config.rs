@@ -57,15 +57,8 @@ pub struct AmqpOptions {
     pub anonymous_relay: bool,
     /// Reveals to clients whether an address is denied or does not exist.
     pub reveal_auth_errors: bool,
-    /// Rejects a link that asks for durability that it cannot get, instead of downgrading it.
-    pub strict_terminus: bool,
-    /// Rejects a link with an unsupported filter, instead of ignoring the filter.
-    pub require_filters: bool,
     /// The container ID. The default is `gateway.name`.
     pub container_id: Option<String>,
-    /// The largest frame in either direction.
-    #[default(Size::new(64 * KIB))]
-    pub max_frame_size: Size<KIB, { 16 * MIB }>,
 }
 
 /// The handling of a link that requests a durable terminus.
@@ -93,10 +86,6 @@ pub struct SourceConfig {
     /// The size above which a message is forwarded to a weida peer while it is still arriving.
     #[serde(default = "stream_above")]
     pub stream_above: Size<{ 512 * KIB }, GIB>,
-    /// Only `first` is valid. Earlier versions accepted the key.
-    #[serde(default)]
-    #[schemars(skip)]
-    pub settle: SettleMode,
 }
 
 /// `to` at an AMQP 1.0 listener.
@@ -129,17 +118,6 @@ pub enum Body {
     Text,
     /// A string or binary value also keeps its AMQP encoding.
     Message,
-}
-
-/// When a receiver settles a delivery.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum SettleMode {
-    /// Together with its outcome.
-    #[default]
-    First,
-    /// After the sender has settled it.
-    Second,
 }
 
 /// A listener and its routes.
@@ -241,7 +219,6 @@ impl IngressRoute {
                 credit: credit(),
                 body: Body::default(),
                 stream_above: stream_above(),
-                settle: SettleMode::First,
             },
             default_topic: Box::default(),
             removed_headers: HeaderNames::default(),

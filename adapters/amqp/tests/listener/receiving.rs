@@ -332,7 +332,7 @@ async fn a_topic_filter_is_applied() {
 
 /// The response states neither durability nor filters that the listener does not provide.
 #[tokio::test]
-async fn unsupported_durability_is_downgraded_or_refused() {
+async fn unsupported_durability_is_downgraded() {
     let requested = Source {
         address: Some("out".into()),
         durable: 2,
@@ -340,31 +340,18 @@ async fn unsupported_durability_is_downgraded_or_refused() {
         filter: Value::Map(vec![(Value::Symbol("f".into()), Value::String("x".into()))]),
         ..Source::default()
     };
-    for strict in [false, true] {
-        let route_table = MemoryRouteTable::new();
-        let _out = route_table.add_egress("out", 8);
-        let mut config = config(&[("out", Pattern::Pull)]);
-        config.listener.options.amqp.strict_terminus = strict;
-        let harness = Harness::start(route_table, config).await;
-        let mut client = Client::connect(harness.addr).await;
-        let response = client.receiver_of(0, requested.clone()).await;
-        match response {
-            Ok(attached) => {
-                let source = attached.source.unwrap();
-                assert!(!strict);
-                assert_eq!(
-                    (source.durable, source.expiry),
-                    (0, ExpiryPolicy::LinkDetach)
-                );
-                assert_eq!(source.filter, Value::Null);
-            }
-            Err(condition) => {
-                assert!(strict);
-                assert_eq!(&*condition, "amqp:not-implemented");
-            }
-        }
-        harness.stop().await;
-    }
+    let route_table = MemoryRouteTable::new();
+    let _out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let mut client = Client::connect(harness.addr).await;
+    let attached = client.receiver_of(0, requested).await.unwrap();
+    let source = attached.source.unwrap();
+    assert_eq!(
+        (source.durable, source.expiry),
+        (0, ExpiryPolicy::LinkDetach)
+    );
+    assert_eq!(source.filter, Value::Null);
+    harness.stop().await;
 }
 
 #[tokio::test]

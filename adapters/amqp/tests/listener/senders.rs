@@ -10,13 +10,12 @@ use crate::harness::{Harness, config};
 use crate::limits::route_table;
 use crate::resuming::store;
 
-async fn start(is_durable: bool, strict: bool) -> Harness {
+async fn start(is_durable: bool) -> Harness {
     let mut config = config(&[("in", Pattern::Push)]);
     if is_durable {
         config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
     }
     config.listener.options.anonymous_sessions = is_durable;
-    config.listener.options.amqp.strict_terminus = strict;
     config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
     Harness::start(route_table(), config).await
 }
@@ -42,23 +41,19 @@ fn sender(durable: u32, unsettled: Option<Value>) -> Attach {
 }
 
 #[tokio::test]
-async fn sender_durability_is_downgraded_or_refused() {
-    let not_implemented = || Err("amqp:not-implemented".into());
-    for (is_durable, strict, requested, expected) in [
-        (false, false, 2, Ok(Target::node(Some("in")))),
-        (false, true, 0, not_implemented()),
-        (false, true, 1, not_implemented()),
-        (true, false, 2, Ok(durable_target(1))),
-        (true, true, 1, Ok(durable_target(1))),
-        (true, true, 2, not_implemented()),
+async fn sender_durability_is_downgraded() {
+    for (is_durable, requested, expected) in [
+        (false, 2, Target::node(Some("in"))),
+        (true, 1, durable_target(1)),
+        (true, 2, durable_target(1)),
     ] {
-        let harness = start(is_durable, strict).await;
+        let harness = start(is_durable).await;
         let mut client = Client::connect(harness.addr).await;
         let response = client.attach(sender(requested, None)).await;
         assert_eq!(
-            response.map(|attach| attach.target.unwrap()),
+            response.unwrap().target.unwrap(),
             expected,
-            "{is_durable} {strict} {requested}"
+            "{is_durable} {requested}"
         );
         harness.stop().await;
     }
@@ -68,7 +63,7 @@ async fn sender_durability_is_downgraded_or_refused() {
 #[tokio::test]
 async fn resuming_sender_resends_its_unsettled_messages() {
     for is_durable in [true, false] {
-        let harness = start(is_durable, false).await;
+        let harness = start(is_durable).await;
         let mut client = Client::connect(harness.addr).await;
         let unsettled = Value::Map(vec![(Value::Binary(vec![0; 4].into()), Value::Null)]);
         let response = client.attach(sender(1, Some(unsettled))).await;

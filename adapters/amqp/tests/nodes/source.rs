@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use weida_amqp::amqp10::client::NodeSource;
-use weida_amqp::amqp10::codec::{DeliveryState, ReceiverSettleMode, Role, SenderSettleMode, Value};
+use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::state::Event;
 use weida_bridge::config::Count;
 use weida_bridge::engine::DeadLetterTarget;
@@ -196,25 +196,6 @@ async fn at_most_once_route_accepts_immediately() {
     drop(peer);
     harness.stop().await;
     assert_eq!(probe.seen(), 1);
-}
-
-#[tokio::test]
-async fn settle_mode_second_is_requested_if_configured() {
-    let route_table = MemoryRouteTable::new();
-    let _probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let mut config = source(Pattern::Push);
-    config.from.settle = weida_amqp::amqp10::config::SettleMode::Second;
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, attach) = peer.accept_next_link().await;
-    assert_eq!(attach.rcv_settle_mode, ReceiverSettleMode::Second);
-    for payload in ["1", "2", "3"] {
-        let id = peer.send(link, &message("a", payload)).await;
-        assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
-    }
-    drop(peer);
-    harness.stop().await;
 }
 
 /// Deliveries in flight complete, and the others are released.

@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use weida_amqp::amqp10::codec::{
     Attach, Begin, Condition, Decoded, DeliveryState, Detach, Disposition, ErrorBody, Flow, Frame,
-    FrameKind, Open, Performative, ProtocolHeader, ReceiverSettleMode, Role, SaslCode, SaslFrame,
-    Source, Target, Transfer, decode_frame,
+    FrameKind, Open, Performative, ProtocolHeader, Role, SaslCode, SaslFrame, Source, Target,
+    Transfer, decode_frame,
 };
 use weida_amqp::amqp10::state::{
     ClientLogin, Connection, ConnectionLimits, Event, ProtocolViolation,
@@ -131,7 +131,6 @@ impl Broker {
         let attach = Attach {
             source: Some(Source::default()),
             target: Some(Target::node(Some("q"))),
-            rcv_settle_mode: ReceiverSettleMode::Second,
             ..Attach::new("link", 0, role)
         };
         broker.machine.attach(channel, attach, 5).unwrap();
@@ -195,12 +194,11 @@ async fn broker_channel_and_handle_numbers_are_translated() {
         .machine
         .settle(*link, delivery, DeliveryState::Accepted);
     let settled = broker.received();
-    // The broker settles, because the link requested the mode `second`.
     let expected = Disposition {
         role: Role::Receiver,
         first: 3,
         last: None,
-        settled: false,
+        settled: true,
         state: Some(DeliveryState::Accepted),
     };
     assert_eq!(settled, [(0, Performative::Disposition(expected))]);

@@ -15,6 +15,7 @@ const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.l
 const USE_DECLARE: &str = "write `declare = {}`, or `topology = \"off\"` to declare nothing";
 const FIXED: &str = "this limit is now fixed";
 const FIXED_KEEPALIVE: &str = "TCP keepalive is always on, with three probes 5 s apart";
+const FIXED_FRAMES: &str = "a message of any size is split into frames of up to 64 KiB";
 const FIXED_LINGER: &str = "a closing socket keeps sending for 1 s";
 const DUAL_STACK: &str = "`*` binds IPv4 and IPv6, and `0.0.0.0` binds only IPv4";
 const REFUSAL_DELAY: &str = "a peer that is refused repeatedly is delayed";
@@ -103,10 +104,20 @@ const ROWS: &[Row] = &[
     row("route.from", "bind.exchange", Renamed("exchange")).only(&["amqp091"]),
     row("route.from", "bind.key", Renamed("topic")).only(&["amqp091"]),
     row("route.to", "routing_key", Renamed("topic")).only(&["amqp091"]),
+    row("route.to", "declare.alternate_exchange",
+        Renamed("declare.arguments.alternate-exchange")).only(&["amqp091"]),
     row("route.to", "reply", Change::Value("first", "direct")).only(&["amqp091"]),
     row("route.to", "reply", Change::Value("many", "direct")).only(&["amqp091"]),
     row("listener", "amqp.max_hold", Obsolete("a waiting message is not returned on a timer")),
     row("listener", "amqp.address_style", Obsolete("addresses are always plain names")),
+    row("listener", "amqp.strict_terminus",
+        Obsolete("the attach response states the durability that a link gets")),
+    row("listener", "amqp.require_filters",
+        Obsolete("the attach response states the filters that apply")),
+    row("listener", "amqp.max_frame_size", Obsolete(FIXED_FRAMES)),
+    row("broker", "amqp.max_frame_size", Obsolete(FIXED_FRAMES)).only(&["amqp10"]),
+    row("broker", "amqp.connection_name", Obsolete("connections are named after `gateway.name`")),
+    row("route.from", "settle", Obsolete("the gateway always settles first")).only(&["amqp10"]),
     row("broker", "amqp.consumer_timeout", Obsolete("a route that cannot deliver stops consuming")),
     row("route.to", "declare.internal", Obsolete("an internal exchange accepts no messages")),
 

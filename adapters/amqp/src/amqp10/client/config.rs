@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time};
+use weida_bridge::config::{Count, HOUR, SECOND, Time};
 use weida_bridge::{HeaderNames, Route};
 
 use crate::Durability;
-use crate::amqp10::config::{Body, SettleMode};
+use crate::amqp10::config::Body;
 use crate::arguments::{Argument, StreamOffset};
 use crate::broker::Mechanism;
 
@@ -45,9 +45,6 @@ pub struct AmqpOptions {
     /// How long the broker may be silent before the connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
-    /// The largest frame in either direction.
-    #[default(Size::new(64 * KIB))]
-    pub max_frame_size: Size<KIB, { 16 * MIB }>,
     /// How long the broker may take to attach a link.
     #[default(Time::new(10 * SECOND))]
     pub attach_timeout: Time<100, HOUR>,
@@ -77,8 +74,6 @@ pub struct SourceConfig {
     pub credit: Count<1, 65_535>,
     /// How a message's body becomes the payload.
     pub body: Body,
-    /// The receiver settle mode.
-    pub settle: SettleMode,
     /// Where to start in a RabbitMQ stream or an Event Hubs partition: `"first"`, `"last"`,
     /// `"next"`, or an offset (at Event Hubs, a sequence number). The route then continues at its
     /// stored position, until this key changes to `"first"` or an offset.

@@ -142,7 +142,6 @@ impl BrokerConnection {
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
                 container_id: broker.container_id().into(),
-                max_frame_bytes: broker.amqp.max_frame_size.as_u32(),
                 idle_timeout: broker.amqp.idle_timeout.get(),
                 // The route's session, and one for each reply address.
                 channel_max: 63,

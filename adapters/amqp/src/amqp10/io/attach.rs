@@ -7,8 +7,8 @@ use weida_bridge::metrics::RefusedCause;
 use super::shared::ListenerShared;
 use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, SubjectFilter};
 use crate::amqp10::codec::{
-    Attach, Condition, DeliveryState, ErrorBody, ExpiryPolicy, ReceiverSettleMode, Role,
-    SenderSettleMode, Source, Target, Value,
+    Attach, Condition, DeliveryState, ErrorBody, ExpiryPolicy, Role, SenderSettleMode, Source,
+    Target, Value,
 };
 use crate::amqp10::config::strip_slash;
 use crate::amqp10::state::LinkParams;
@@ -176,9 +176,6 @@ fn authorize_sender(
     if is_resuming && !is_durable {
         return Err(AttachRejection::no_terminus());
     }
-    if requested_durability > u32::from(is_durable) && shared.config.options.amqp.strict_terminus {
-        return unsupported("the requested terminus durability is not supported for senders");
-    }
     let has_request_routes = shared.outgoing.iter().any(|outgoing| outgoing.is_request());
     let params = |target| LinkParams {
         source: attach.source.clone().map(non_durable),
@@ -237,13 +234,6 @@ fn authorize_receiver(
     let Some(source) = &attach.source else {
         return unsupported("a receiving link requires a source");
     };
-    if attach.rcv_settle_mode == ReceiverSettleMode::Second
-        && shared.config.options.amqp.strict_terminus
-    {
-        return unsupported("rcv-settle-mode second is not supported; use first");
-    }
-    let requests_durability = source.durable > 0 || source.expiry == ExpiryPolicy::Never;
-    let requires_durability = requests_durability && shared.config.options.amqp.strict_terminus;
     let params = |source| LinkParams {
         source: Some(source),
         target: attach.target.clone(),
@@ -254,9 +244,6 @@ fn authorize_receiver(
     if source.dynamic {
         if is_resuming {
             return Err(AttachRejection::no_terminus());
-        }
-        if requires_durability {
-            return unsupported("a dynamic source cannot be durable or outlive its link");
         }
         // The address is unguessable, and is removed with the link.
         let address: Box<str> = format!("reply/{}", random_id()).into();
@@ -287,17 +274,11 @@ fn authorize_receiver(
         true => (None, Value::Null),
         false => topic_filter(&source.filter),
     };
-    if filter != source.filter && shared.config.options.amqp.require_filters {
-        return unsupported("a requested filter is not supported on this address");
-    }
     let supports_durability =
         shared.allows_durable_links(identity.principal().as_str()) && outgoing.supports_durable();
     let lifetime = requested_lifetime(source).filter(|_| supports_durability);
     if is_resuming && lifetime.is_none() {
         return Err(AttachRejection::no_terminus());
-    }
-    if requires_durability && lifetime.is_none() {
-        return unsupported("durable sources are not available for this client and address");
     }
     let mut response = Source {
         distribution_mode: Some(mode.into()),

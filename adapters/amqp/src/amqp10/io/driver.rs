@@ -39,11 +39,11 @@ use crate::amqp10::addresses::{DeliveryResult, IncomingLinks};
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, SaslFrame};
 use crate::amqp10::config::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
 use crate::amqp10::metrics::CloseReason;
-use crate::amqp10::state::{Connection, ConnectionLimits, Event, LinkId};
+use crate::amqp10::state::{Connection, ConnectionLimits, Event, LinkId, MAX_FRAME_BYTES};
 use crate::metrics::add;
 
-/// The maximum number of unparsed bytes to read ahead, unless a frame is larger.
-const READ_AHEAD_BYTES: usize = 64 << 10;
+/// The size of unprocessed input at which the listener stops reading. A whole frame must fit.
+const READ_AHEAD_BYTES: usize = MAX_FRAME_BYTES as usize;
 /// The size of unwritten output at which a connection without permissions is no longer read.
 const UNPERMITTED_OUTPUT_BYTES: usize = 16 << 10;
 /// How long a closing connection waits for the client to read its output, and for routes to admit
@@ -121,7 +121,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             container_id: container_id.unwrap_or("weida-gateway").into(),
             mechanisms: login::mechanisms(&config.common.auth, tls_identity.is_some()),
             anonymous,
-            max_frame_bytes: config.options.amqp.max_frame_size.as_u32(),
             idle_timeout: config.options.amqp.idle_timeout.get(),
             channel_max: ConnectionLimits::default().channel_max.max(links),
             handle_max: ConnectionLimits::default().handle_max.max(links.into()),
@@ -312,10 +311,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Returns whether the buffers have room. A client without permissions gets small ones.
     fn can_read(&self, pending_bytes: usize) -> bool {
-        let max_frame_bytes = self.shared.config.options.amqp.max_frame_size.get();
         let (max_input, max_output) = match (&self.session, self.open_deadline) {
-            (Some(_), _) => (READ_AHEAD_BYTES.max(max_frame_bytes), MAX_OUTPUT_BYTES),
-            (None, None) => (max_frame_bytes, UNPERMITTED_OUTPUT_BYTES),
+            (Some(_), _) => (READ_AHEAD_BYTES, MAX_OUTPUT_BYTES),
+            (None, None) => (READ_AHEAD_BYTES, UNPERMITTED_OUTPUT_BYTES),
             (None, Some(_)) => (SaslFrame::MAX_BYTES, UNPERMITTED_OUTPUT_BYTES),
         };
         pending_bytes < max_output

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// The largest frame in either direction. A larger message is split into several frames.
+pub(crate) const MAX_FRAME_BYTES: u32 = 64 << 10;
+
 /// The settings and limits of one connection. Limits are announced to the peer where the protocol
 /// has a field for them.
 #[derive(Debug, Clone)]
@@ -37,7 +40,7 @@ impl Default for ConnectionLimits {
             container_id: "weida-gateway".into(),
             mechanisms: Vec::new(),
             anonymous: false,
-            max_frame_bytes: 64 << 10,
+            max_frame_bytes: MAX_FRAME_BYTES,
             channel_max: 31,
             handle_max: 63,
             session_window: 1024,

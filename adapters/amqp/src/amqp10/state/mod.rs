@@ -16,4 +16,5 @@ mod session;
 
 pub use connection::{ClientLogin, Connection, Event, LinkId, ProtocolViolation};
 pub use limits::ConnectionLimits;
+pub(crate) use limits::MAX_FRAME_BYTES;
 pub use link::{Continuation, Delivery, DeliveryTag, LinkParams, MessagePart};

@@ -45,8 +45,6 @@ pub(super) struct Session {
     accepted: Option<(u32, u32)>,
     /// The `flow` frames for links whose attach is pending, by handle.
     pub(super) early_flows: BTreeMap<u32, Flow>,
-    /// Whether all local receivers use the settle mode `first`.
-    pub(super) receivers_settle_first: bool,
 }
 
 impl Session {
@@ -73,7 +71,6 @@ impl Session {
             remote_window: begin.incoming_window,
             accepted: None,
             early_flows: BTreeMap::new(),
-            receivers_settle_first: true,
         }
     }
 
@@ -247,7 +244,7 @@ impl Session {
             role,
             first,
             last: (last != first).then_some(last),
-            settled: role == Role::Sender || self.receivers_settle_first,
+            settled: true,
             state: Some(state),
         };
         self.write(&Performative::Disposition(disposition), out);

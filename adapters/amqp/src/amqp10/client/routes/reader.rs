@@ -17,10 +17,9 @@ use super::streams::{StreamKind, refuses_start};
 use super::{ServeEnd, link_ended};
 use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource, SourceConfig};
 use crate::amqp10::codec::{
-    Attach, Condition, DeliveryState, ReceiverSettleMode, Role, SenderSettleMode, Source, Target,
-    Value,
+    Attach, Condition, DeliveryState, Role, SenderSettleMode, Source, Target, Value,
 };
-use crate::amqp10::config::{Body, SettleMode};
+use crate::amqp10::config::Body;
 use crate::amqp10::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
 use crate::arguments::Argument;
@@ -148,10 +147,6 @@ impl NodeReader {
             snd_settle_mode: match at_most_once {
                 true => SenderSettleMode::Mixed,
                 false => SenderSettleMode::Unsettled,
-            },
-            rcv_settle_mode: match config.from.settle {
-                SettleMode::Second => ReceiverSettleMode::Second,
-                SettleMode::First => ReceiverSettleMode::First,
             },
             source: Some(Source {
                 address: Some(config.address.clone()),

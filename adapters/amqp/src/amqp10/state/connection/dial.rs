@@ -17,8 +17,8 @@ use zeroize::Zeroizing;
 
 use super::{Connection, Event, LinkId, NO_SESSION, Phase, ProtocolViolation};
 use crate::amqp10::codec::{
-    Attach, Begin, Condition, ErrorBody, Frame, Open, Performative, ProtocolHeader,
-    ReceiverSettleMode, Role, SaslCode, SaslFrame,
+    Attach, Begin, Condition, ErrorBody, Frame, Open, Performative, ProtocolHeader, Role, SaslCode,
+    SaslFrame,
 };
 use crate::amqp10::state::ConnectionLimits;
 use crate::amqp10::state::link::{Link, LinkParams, ReceiverLink, SenderLink};
@@ -164,7 +164,6 @@ impl Connection {
         let max = session.peer_handle_max.min(self.limits.handle_max);
         let handle = (0..=max).find(|handle| !session.links.contains_key(handle))?;
         attach.handle = handle;
-        session.receivers_settle_first &= attach.rcv_settle_mode == ReceiverSettleMode::First;
         // Without a `max-message-size`, only `max_partial_bytes` limits a message.
         let max = attach.max_message_size.unwrap_or(u64::MAX);
         let params = LinkParams {
