@@ -15,6 +15,9 @@ use weida_net::check;
 
 use super::names::warn_unused;
 
+/// How long a write may be delayed so that it can be synced together with other writes.
+const GROUP_MAX_DELAY: Duration = Duration::from_millis(4);
+
 /// Settings of the process.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
@@ -170,9 +173,6 @@ pub(super) struct StoreTable {
     /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
     /// failure loses acknowledged messages.
     sync: SyncMode,
-    /// How long a write may be delayed so that it can be synced together with other writes.
-    #[default(Time::new(4))]
-    group_max_delay: Time<0, SECOND>,
 }
 
 /// The settings of `[store]`.
@@ -239,7 +239,7 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         engine: table.engine,
         path: data_dir.join(path.strip_suffix(".redb").unwrap_or(path)),
         sync: table.sync,
-        group_max_delay: table.group_max_delay.get(),
+        group_max_delay: GROUP_MAX_DELAY,
         max_bytes: table.max_bytes.as_u64(),
         min_free_disk: table.min_free_disk.as_u64(),
         replay_window: table.replay_window.get(),

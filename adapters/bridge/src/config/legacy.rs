@@ -33,6 +33,7 @@ const ROWS: &[Row] = &[
     row("", "listen", Renamed("listener")),
     row("", "grant", Renamed("acl")),
     row("", "store.engine", Change::Value("redb", "log")),
+    row("", "store.group_max_delay", Obsolete("a write waits up to 4 ms to share a sync")),
     row("acl", "who", Renamed("principals")),
     row("acl", "listen", Renamed("listener")),
     row("acl", "rate.hard", Renamed("rate.on_exceed")),
@@ -66,6 +67,7 @@ const ROWS: &[Row] = &[
     row("route", "retry.budget_ratio", Obsolete(NO_RETRY_BUDGET)),
     row("route", "retry.min_per_second", Obsolete(NO_RETRY_BUDGET)),
     row("route", "retry.window", Obsolete(NO_RETRY_BUDGET)),
+    row("route", "circuit_breaker.probes", Obsolete("three successful attempts close it")),
     row("route.from", "listen", Renamed("listener")),
     row("route.to", "listen", Renamed("listener")),
 

@@ -36,6 +36,8 @@ pub use self::table::{
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
 /// Suffix that is appended to a route's name, and to its weida path, for the opposite direction.
 pub const RETURN_SUFFIX: &str = ".return";
+/// Number of successful attempts that close a circuit breaker.
+const BREAKER_PROBES: u32 = 3;
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
@@ -295,7 +297,7 @@ impl RouteConfig {
             breaker: options.circuit_breaker.map(|breaker| BreakerSettings {
                 failures: breaker.failures.as_u32(),
                 open_for: breaker.open_for.get(),
-                probes: breaker.probes.as_u32(),
+                probes: BREAKER_PROBES,
             }),
             dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
                 window: dedup.window.get(),

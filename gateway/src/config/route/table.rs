@@ -165,9 +165,6 @@ pub struct CircuitBreaker {
     /// How long the circuit breaker stays open.
     #[default(Time::new(5000))]
     pub open_for: Time<1, HOUR>,
-    /// Number of successful attempts that close the circuit breaker.
-    #[default(Count::new(3))]
-    pub probes: Count<1, 65_536>,
 }
 
 /// A route's deduplication.
