@@ -191,7 +191,6 @@ impl Adapter for WeidaAdapter {
                 ..SinkCaps::new(&WEIDA)
             },
         };
-        let max_topic_bytes = cx.scope.settings.limits.max_topic_bytes.get();
         let node = check_address(&mut sink.weida, binds, cx, out);
         SinkCaps {
             // A source at a queue's path feeds the queue, and does not read it.
@@ -202,9 +201,6 @@ impl Adapter for WeidaAdapter {
             },
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
-            // The default `limits.max_topic_bytes` equals the frame header's limit. Do not enforce
-            // it here, because longer topics can be sent between gateways.
-            max_topic_bytes: (max_topic_bytes < WEIDA.max_len()).then_some(max_topic_bytes),
             initial_status: (!binds).then_some(NOT_CONNECTED),
             ..caps
         }

@@ -152,10 +152,7 @@ pub(super) fn destination_topic(
     let topic = route
         .destination_name(envelope, &ReservedNames::NONE)
         .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
-    let limit = config
-        .sink
-        .max_topic_bytes
-        .unwrap_or(MAX_WRAPPED_TOPIC_BYTES);
+    let limit = MAX_WRAPPED_TOPIC_BYTES;
     if topic.len() > limit {
         let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
         return Err(SendFailure::dropped(DropCause::NameTooLong, reason));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
-use weida_bridge::{DropCause, Level, Outcome, Refusal, Trace};
+use weida_bridge::{Level, Outcome, Refusal, Trace};
 
 use crate::chain::AMQP_LISTENER;
 use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
@@ -126,18 +126,6 @@ async fn client_id_never_becomes_the_peer_identity() {
         copy.meta().peer.and_then(|peer| peer.key()),
         Some(gateway.key)
     );
-}
-
-/// `limits.max_topic_bytes` applies to the mapped topic.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn topic_over_the_limit_is_dropped() {
-    let limited = format!("{}\n[limits]\nmax_topic_bytes = 12\n", publish_route());
-    let gateway = TestGateway::start(&limited).await;
-    let fits = gateway.send("up", message("plant.7.temp", "x")).await;
-    assert!(fits.had_no_subscribers());
-    let over = gateway.send("up", message("plant.7.temps", "x")).await;
-    assert_eq!(over, Outcome::Dropped(DropCause::NameTooLong));
-    assert_eq!(gateway.counters("up").dropped.of(DropCause::NameTooLong), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -254,8 +254,6 @@ pub struct SinkCaps {
     pub fixed_destination: bool,
     /// The destination names that messages must not be mapped to.
     pub reserved: ReservedNames,
-    /// The longest topic in bytes, if the route must enforce one.
-    pub max_topic_bytes: Option<usize>,
     /// Whether the destination confirms every message.
     pub reliable: Support,
     /// The level at which the destination confirms a message.
@@ -332,7 +330,6 @@ impl SinkCaps {
             node_template: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,
-            max_topic_bytes: None,
             reliable: Support::Yes,
             confirms: Level::Receipt,
             max_ack: (Level::Receipt, "the destination only confirms receipt"),

@@ -46,6 +46,7 @@ const ROWS: &[Row] = &[
     row("limits", "login_queue", Obsolete(FIXED)),
     row("limits", "max_finishing", Obsolete(FIXED)),
     row("limits", "max_finishing_bytes", Obsolete(FIXED)),
+    row("limits", "max_topic_bytes", Obsolete("`mqtt.max_topic_bytes` limits an MQTT listener")),
     row("limits", "max_filters_per_packet", Obsolete("a SUBSCRIBE may have 10,000 filters")),
     row("limits", "takeovers_per_minute", Obsolete("takeovers above 60 per minute are delayed")),
     row("broker", "reconnect.jitter", Obsolete("delays always have random jitter")),

@@ -207,9 +207,6 @@ pub struct Limits {
     /// MQTT: the total size of the user properties of one PUBLISH.
     #[default(Size::new(256 * KIB))]
     pub max_meta_bytes: Size<0, { 256 * KIB }>,
-    /// The longest topic that a route sends to a weida peer, in bytes.
-    #[default(Count::new(256))]
-    pub max_topic_bytes: Count<1, 256>,
     /// The most connections accepted per second from one address, except loopback.
     #[default(Count::new(200))]
     pub new_connections_per_second_per_ip: Count<1, 1_000_000>,

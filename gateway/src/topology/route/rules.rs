@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, ReservedNames,
-    Route, RouteId, Template, WEIDA,
+    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Route,
+    RouteId, Template,
 };
 use weida_expr::{Changes, Pipeline, Step, Verdict};
 
@@ -30,8 +30,6 @@ pub struct RouteRules {
     ordering_key: Option<Template>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
-    /// Set only if the operator lowered the limit for weida destinations.
-    max_topic_bytes: Option<usize>,
 }
 
 impl RouteRules {
@@ -57,10 +55,6 @@ impl RouteRules {
             changes_messages: config.options.transform.is_some()
                 || config.ordering_key.is_some()
                 || *headers != HeaderChanges::default(),
-            max_topic_bytes: config
-                .sink
-                .max_topic_bytes
-                .filter(|max| *max < WEIDA.max_len()),
         }
     }
 
@@ -133,7 +127,7 @@ impl RouteRules {
         if envelope.is_expired(now) {
             return Err((Outcome::Expired, "the message has expired".into()));
         }
-        self.check_topic_length(envelope)
+        Ok(())
     }
 
     fn set_ordering_key(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
@@ -169,20 +163,6 @@ impl RouteRules {
                 let reason = format!("cannot set header `{name}`: {error}");
                 (Outcome::Dropped(DropCause::HeadersTooLarge), reason.into())
             })?;
-        }
-        Ok(())
-    }
-
-    fn check_topic_length(&self, envelope: &Envelope) -> Result<(), (Outcome, Reason)> {
-        let Some(limit) = self.max_topic_bytes else {
-            return Ok(());
-        };
-        let name = self.route.destination_name(envelope, &ReservedNames::NONE);
-        let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason.into()))?;
-        let size = name.len();
-        if size > limit {
-            let reason = format!("the topic has {size} bytes; `limits.max_topic_bytes` is {limit}");
-            return Err((Outcome::Dropped(DropCause::NameTooLong), reason.into()));
         }
         Ok(())
     }
