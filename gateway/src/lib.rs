@@ -23,7 +23,6 @@
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |
 //! | [`admin`] | The admin API and the dashboard |
 //! | [`process`] | Startup, signals, systemd, memory and identity |
-//! | `weida` | The weida runtime as an [`Adapter`](weida_bridge::Adapter) |
 //! | [`registry`] | The list of protocols |
 //! | [`cli`] | The command line |
 //!
@@ -47,5 +46,3 @@ pub mod registry;
 pub mod store;
 pub mod telemetry;
 pub mod topology;
-#[cfg(feature = "weida")]
-pub mod weida;

@@ -26,7 +26,7 @@ pub fn adapters() -> Vec<AnyAdapter> {
         #[cfg(feature = "http")]
         weida_http::adapters,
         #[cfg(feature = "weida")]
-        crate::weida::adapters,
+        weida_adapter::adapters,
     ];
     crates.iter().flat_map(|adapters| adapters()).collect()
 }
@@ -35,7 +35,7 @@ pub fn adapters() -> Vec<AnyAdapter> {
 pub(crate) fn protocol_versions() -> serde_json::Map<String, serde_json::Value> {
     let protocols = [
         #[cfg(feature = "weida")]
-        (true, "weida", crate::weida::VERSION.into()),
+        (true, "weida", weida_adapter::VERSION.into()),
         (cfg!(feature = "mqtt"), "mqtt", ["3.1.1", "5.0"].into()),
         (cfg!(feature = "amqp"), "amqp", ["0-9-1", "1.0"].into()),
         (cfg!(feature = "nats"), "nats", ["core", "jetstream"].into()),

@@ -311,7 +311,7 @@ fn reference() -> String {
     for (title, metrics) in [
         ("Gateway", names::ALL),
         ("Cluster", weida_gateway::topology::state::CLUSTER_METRICS),
-        ("weida queues", weida_gateway::weida::QUEUE_METRICS),
+        ("weida queues", weida_adapter::metrics::ALL),
         ("MQTT", weida_mqtt::metrics::ALL),
         ("AMQP", weida_amqp::metrics::ALL),
         ("NATS", weida_nats::metrics::ALL),

@@ -18,10 +18,15 @@
 mod caps;
 mod component;
 mod context;
+mod demand;
+mod drain;
 mod erased;
 pub mod import;
+mod peers;
+mod queues;
 pub mod setup;
 mod spec;
+mod stats;
 
 use std::future::{Future, ready};
 
@@ -33,13 +38,20 @@ pub use self::component::{
     ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,
 };
 pub use self::context::{ComponentContext, InheritedSocket, Process, SocketPool};
+pub use self::demand::{FanOut, TopicDrops, Upstream};
+pub use self::drain::DrainPhases;
 pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
 };
-pub use self::spec::{
-    ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses, Role,
-    RoleKind, RouteEndSpec, RouteSpec,
+pub use self::peers::{PeerConnection, Peers};
+pub use self::queues::{
+    QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,
 };
+pub use self::spec::{
+    ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses,
+    RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
+};
+pub use self::stats::{DeliveryReports, LoopKind, RouteStats};
 use crate::config::{Config, Diagnostics};
 use crate::store::{LogSpec, ReplicatedLog};
 

@@ -1,10 +1,11 @@
 //! The interface through which an adapter gets the source and sink handles of its routes.
 
-use std::any::Any;
 use std::fmt;
+use std::sync::{Arc, Weak};
 
 use weida_core::Filter;
 
+use crate::adapter::{FanOut, QueueStorage, RouteStats, Upstream};
 use crate::engine::{SinkHandle, SourceHandle};
 use crate::outcome::Refusal;
 use crate::rejection::Rejection;
@@ -12,7 +13,7 @@ use crate::route_id::RouteId;
 
 /// The routes of one configuration. Adapters reach them through
 /// [`ComponentContext`](crate::ComponentContext).
-pub trait RouteTable: Any + Send + Sync + fmt::Debug {
+pub trait RouteTable: Send + Sync + fmt::Debug {
     /// Returns a handle that feeds messages into a route.
     ///
     /// # Errors
@@ -46,6 +47,30 @@ pub trait RouteTable: Any + Send + Sync + fmt::Debug {
     fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
         let _: (&RouteId, &[Filter]) = (route, filters);
         Ok(())
+    }
+
+    /// Returns the counters of a route. All configurations that share an engine share them too.
+    fn stats(&self, _route: &RouteId) -> Arc<RouteStats> {
+        Arc::default()
+    }
+
+    /// Sets the subscribers that [`has_demand`](Self::has_demand) checks. The reference is weak, so
+    /// that a removed route does not keep them. Later calls have no effect.
+    fn set_fan_out(&self, _route: &RouteId, _fan_out: Weak<dyn FanOut>) {}
+
+    /// Sets the publisher to which [`subscribe_on_demand`](Self::subscribe_on_demand) applies.
+    /// Later calls have no effect.
+    fn set_upstream(&self, _route: &RouteId, _upstream: Weak<dyn Upstream>) {}
+
+    /// Returns whether [`open_queue`](Self::open_queue) succeeds.
+    fn can_store_queues(&self) -> bool {
+        false
+    }
+
+    /// Opens the storage of a queue, and stops any command that works on it as an orphan. No route
+    /// may have this `name`. Returns `None` if the process has no store.
+    fn open_queue(&self, _name: &RouteId) -> Option<Box<dyn QueueStorage>> {
+        None
     }
 }
 

@@ -21,12 +21,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-amqp", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-http", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-zmq", &["weida-core", "weida-bridge"]),
+    // The only adapter that may depend on the runtime.
+    ("weida-adapter", &["weida-core", "weida", "weida-bridge"]),
     (
         "weida-gateway",
         &[
             "weida-core",
             "weida",
             "weida-bridge",
+            "weida-adapter",
             "weida-amqp",
             "weida-auth",
             "weida-cluster",

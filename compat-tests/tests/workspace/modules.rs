@@ -93,9 +93,11 @@ fn top_level_modules_have_no_import_cycles() {
 }
 
 #[test]
-fn only_the_registry_the_weida_adapter_and_the_demo_name_a_protocol() {
-    let protocol = Regex::new("(?i)mqtt|amqp|nats|zmq|zeromq|jetstream|rabbit|mosquitto").unwrap();
-    let allowed = Regex::new("^gateway/src/(registry.rs|weida/|cli/demo)").unwrap();
+fn only_the_registry_and_the_demo_name_a_protocol() {
+    let protocol =
+        Regex::new("(?i)mqtt|amqp|nats|zmq|zeromq|jetstream|rabbit|mosquitto|weida_adapter")
+            .unwrap();
+    let allowed = Regex::new("^gateway/src/(registry.rs|cli/demo)").unwrap();
     let mut paths = files("gateway/src");
     paths.retain(|path| protocol.is_match(&read(path)));
     assert!(!paths.is_empty());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::AnySpec;
+use weida_bridge::adapter::{AnySpec, FanOut, TopicDrops};
 use weida_bridge::config::Secret;
 use weida_bridge::metrics::{self as names, MetricsScope};
 use weida_bridge::pressure::PressureLevel;
@@ -20,7 +20,7 @@ use self::adapter::{FakeState, SLASHES};
 use super::*;
 use crate::config::{Config, ConfigInput, load};
 use crate::persistence::Persistence;
-use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
+use crate::topology::route::RouteHandle;
 use crate::topology::state::ComponentEntry;
 
 const FILE: &str = r##"

@@ -34,10 +34,6 @@ pub(crate) enum Table {
     /// The records of routes.
     Route = b'L',
     /// The durable subscriptions of queues.
-    #[cfg_attr(
-        not(feature = "weida"),
-        expect(dead_code, reason = "only queues use it")
-    )]
     Subscription = b'Y',
     /// Unreadable rows, prefixed to their original keys. Adapters use this table too.
     Quarantine = b'X',

@@ -307,7 +307,6 @@ impl Persistence {
     }
 
     /// Sets the contents of a spool that is not open. A queue calls this when it starts and stops.
-    #[cfg(feature = "weida")]
     pub(super) fn set_unopened(&self, name: &RouteId, spool: SpoolContents) {
         let mut routes = self.routes.lock();
         let recovered = routes.recovered.entry(route_hash(name.as_str()));

@@ -5,7 +5,6 @@ mod dead_letter;
 mod history;
 mod keys;
 mod load;
-#[cfg(feature = "weida")]
 mod queue;
 mod quota;
 mod renames;
@@ -18,8 +17,7 @@ pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
 
 pub(crate) use self::dead_letter::DeadLetterUsage;
-#[cfg(feature = "weida")]
-pub(crate) use self::queue::{QueueStore, SubscriptionRow};
+pub(crate) use self::queue::QueueStore;
 pub(crate) use self::renames::{RouteDigest, route_name};
 pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
 pub(crate) use self::spool::SpoolPage;

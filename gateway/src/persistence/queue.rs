@@ -5,37 +5,24 @@
 //! move and discard it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use weida_bridge::engine::SpoolContents;
-use weida_bridge::store::{Batch, record};
-use weida_bridge::{RouteId, StoreError};
+use tokio::time::Instant;
+use weida_bridge::adapter::{QueueStorage, RecordDecoder, SpooledMessage};
+use weida_bridge::engine::{RouteStore, SpoolContents};
+use weida_bridge::store::Batch;
+use weida_bridge::{BoxFuture, RouteId, StoreError};
 
 use super::keys::Table;
 use super::load::Persistence;
 use super::storage::RouteStorage;
 
-/// The format version of a [`SubscriptionRow`].
-const VERSION: u8 = 1;
+/// Limits of one page of the index.
+const PAGE_ROWS: usize = 4096;
+const PAGE_BYTES: usize = 8 << 20;
 /// Subscriptions per scan.
 const SCAN_ROWS: usize = 256;
-
-/// A stored durable subscription.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(crate) struct SubscriptionRow {
-    /// The fingerprint of the owner's key.
-    pub(crate) key: String,
-    pub(crate) name: String,
-    /// Each filter with the first sequence number to which it applies, oldest first.
-    pub(crate) filters: Vec<(u64, String)>,
-    /// The subscription holds all matching messages from this sequence number on.
-    pub(crate) cursor: u64,
-    /// The messages below `cursor` that it still holds.
-    pub(crate) unsettled: Vec<u64>,
-    /// How long it has been without a consumer while the gateway was running.
-    pub(crate) absent_millis: u64,
-}
 
 /// The store, scoped to one queue.
 #[derive(Debug)]
@@ -53,78 +40,78 @@ impl QueueStore {
             name: name.clone(),
         }
     }
+}
 
-    /// Returns the storage of the messages.
-    pub(crate) fn spool(&self) -> &RouteStorage {
-        &self.spool
+impl QueueStorage for QueueStore {
+    fn spool(&self) -> &dyn RouteStore {
+        &*self.spool
     }
 
-    /// Counts the messages toward the quota of `tenant`.
-    pub(crate) fn set_tenant(&self, tenant: Option<&Arc<str>>) {
+    fn is_durable(&self) -> bool {
+        self.spool.is_durable()
+    }
+
+    fn set_tenant(&self, tenant: Option<&Arc<str>>) {
         self.persistence.set_tenant(&self.name, tenant);
     }
 
-    /// Sets the messages that are in the store without a running queue.
-    pub(crate) fn set_orphaned(&self, contents: SpoolContents) {
+    fn set_orphaned(&self, contents: SpoolContents) {
         self.persistence.set_unopened(&self.name, contents);
     }
 
-    fn key(&self, id: u64) -> Bytes {
+    fn index(&self, from: u64) -> BoxFuture<'_, Result<Vec<SpooledMessage>, StoreError>> {
+        Box::pin(async move {
+            let page = self.spool.read_spool_page(from, PAGE_ROWS, PAGE_BYTES);
+            let (page, now) = (page.await?, Instant::now());
+            let now_millis = self.spool.clock().millis(now);
+            let messages = page.into_iter().map(|(seq, row)| {
+                // `StoreClock::instant` would limit the age to the time since the start.
+                let age = Duration::from_millis(now_millis.saturating_sub(row.received_at));
+                SpooledMessage {
+                    seq,
+                    size: row.size(),
+                    topic: row.topic.into(),
+                    received_at: now.checked_sub(age).unwrap_or(now),
+                }
+            });
+            Ok(messages.collect())
+        })
+    }
+
+    fn record_key(&self, id: u64) -> Bytes {
         Table::Subscription.key(self.spool.store.hash, id)
     }
 
-    /// Reads all subscriptions with their IDs. A damaged one is quarantined and returned as `None`.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be read, or has a row with an unknown version.
-    pub(crate) async fn subscriptions(
-        &self,
-    ) -> Result<Vec<Option<(u64, SubscriptionRow)>>, StoreError> {
-        let store = &self.spool.store;
-        let mut range = Table::Subscription.range(store.hash, 0, u64::MAX);
-        let mut subscriptions = Vec::new();
-        loop {
-            let rows = store.scan(range.clone(), SCAN_ROWS).await?;
-            let Some((last, _)) = rows.last() else {
-                return Ok(subscriptions);
-            };
-            range = range.after(last);
-            for (key, value) in rows {
-                let row = record::decode(&key, VERSION, &value);
-                match (Table::Subscription.parse(&key), row) {
-                    (Some((_, id)), Ok(row)) => subscriptions.push(Some((id, row))),
-                    (_, Err(error @ StoreError::Version { .. })) => return Err(error),
-                    (_, Ok(_) | Err(_)) => {
-                        store.quarantine(key, value).await;
-                        subscriptions.push(None);
+    fn read_records<'a>(
+        &'a self,
+        decode: &'a mut RecordDecoder<'a>,
+    ) -> BoxFuture<'a, Result<usize, StoreError>> {
+        Box::pin(async move {
+            let store = &self.spool.store;
+            let mut range = Table::Subscription.range(store.hash, 0, u64::MAX);
+            let mut damaged = 0;
+            loop {
+                let rows = store.scan(range.clone(), SCAN_ROWS).await?;
+                let Some((last, _)) = rows.last() else {
+                    return Ok(damaged);
+                };
+                range = range.after(last);
+                for (key, value) in rows {
+                    let id = Table::Subscription.parse(&key);
+                    match id.map(|(_, id)| decode(id, &key, &value)) {
+                        Some(Ok(())) => {}
+                        Some(Err(error @ StoreError::Version { .. })) => return Err(error),
+                        Some(Err(_)) | None => {
+                            store.quarantine(key, value).await;
+                            damaged += 1;
+                        }
                     }
                 }
             }
-        }
+        })
     }
 
-    /// Writes subscriptions, and deletes those that are `None`. Without `sync`, a power failure may
-    /// undo the write.
-    ///
-    /// # Errors
-    /// Fails if the store is full or failing.
-    pub(crate) async fn save_subscriptions(
-        &self,
-        changes: &[(u64, Option<SubscriptionRow>)],
-        sync: bool,
-    ) -> Result<(), StoreError> {
-        // Consumers must be able to record their progress while they empty a full store.
-        let mut batch = Batch::new().with_reserve();
-        if !sync {
-            batch = batch.with_deferred_sync();
-        }
-        for (id, row) in changes {
-            let key = self.key(*id);
-            batch = match row {
-                Some(row) => batch.put(key.clone(), record::encode(&key, VERSION, row)),
-                None => batch.delete(key),
-            };
-        }
-        self.spool.store.write_or_move(batch, true).await
+    fn write_records(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(self.spool.store.write_or_move(batch, true))
     }
 }

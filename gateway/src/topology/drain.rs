@@ -14,13 +14,13 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use weida_bridge::TaskScope;
+use weida_bridge::adapter::DrainPhases;
 
 use super::Topology;
 use super::route::RouteHandle;
@@ -30,43 +30,6 @@ use super::state::GatewayState;
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);
 /// How long the last tasks may take to close their connections, even after the deadline.
 const CLOSE_TIME: Duration = Duration::from_millis(250);
-
-/// Coordinates a shutdown with the weida component, whose sources stop first and whose sinks stop
-/// last. That component gets this value from `Process::shared`.
-#[derive(Debug, Default)]
-pub struct DrainPhases {
-    stop_sources: CancellationToken,
-    abort_sources: CancellationToken,
-    sources: TaskTracker,
-    deadline: OnceLock<Instant>,
-}
-
-impl DrainPhases {
-    /// Returns a token that is cancelled when sources must stop reading.
-    #[must_use]
-    pub fn sources_token(&self) -> CancellationToken {
-        self.stop_sources.child_token()
-    }
-
-    /// Wraps a source's future, so that a shutdown waits for it before stopping the other
-    /// components.
-    pub fn track<F>(&self, source: F) -> impl Future<Output = ()> + use<F>
-    where
-        F: Future<Output = ()>,
-    {
-        let abort = self.abort_sources.clone();
-        self.sources.track_future(async move {
-            abort.run_until_cancelled(source).await;
-        })
-    }
-
-    /// Returns the time by which the weida component must have stopped. `None` until the routes are
-    /// closed.
-    #[must_use]
-    pub fn deadline(&self) -> Option<Instant> {
-        self.deadline.get().copied()
-    }
-}
 
 /// The result of a shutdown.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -181,15 +144,9 @@ impl Shutdown {
         for route in &non_weida_routes {
             route.engine().set_paused(true);
         }
-        phases.stop_sources.cancel();
-        phases.sources.close();
-        wait_until(halfway, abort, phases.sources.wait()).await;
-        let mut tasks_aborted = if abort.is_cancelled() {
-            0
-        } else {
-            phases.sources.len()
-        };
-        phases.abort_sources.cancel();
+        wait_until(halfway, abort, phases.stop_sources()).await;
+        let running = phases.abort_sources();
+        let mut tasks_aborted = if abort.is_cancelled() { 0 } else { running };
         wait_until(halfway, abort, async {
             wait_for_routes(&from_peers).await;
             for route in &non_weida_routes {
@@ -227,7 +184,7 @@ impl Shutdown {
         })
         .await;
         let now = Instant::now();
-        phases.deadline.get_or_init(|| match abort.is_cancelled() {
+        phases.set_deadline(match abort.is_cancelled() {
             true => now,
             // Leave some time for the last transport receipts, even if another component has used
             // up the whole timeout.

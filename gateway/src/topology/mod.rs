@@ -19,9 +19,7 @@
 
 mod component;
 pub mod drain;
-mod peers;
 mod prepare;
-mod queues;
 pub mod route;
 mod routes;
 mod sockets;
@@ -38,16 +36,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Span, error_span};
 use weida_auth::Credentials;
 use weida_bridge::TaskScope;
-use weida_bridge::adapter::{AnyAdapter, AnySpec, InheritedSocket, Process, RoleKind};
+use weida_bridge::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
 
 use self::component::{RunningComponent, TaskLifetime};
-use self::drain::DrainPhases;
-pub use self::peers::{PeerConnection, Peers};
 pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};
-pub use self::queues::{QueueControl, QueueInfo, QueueKind, Queues};
-pub use self::routes::ComponentRoutes;
-#[cfg(feature = "weida")]
-pub(crate) use self::routes::QueueStores;
 use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;
 use self::state::GatewayState;

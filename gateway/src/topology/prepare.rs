@@ -230,13 +230,13 @@ impl ReloadPlanner {
                     )
             }
         };
-        let is_startup = self.active.config.is_none();
         let cx = ComponentContext {
-            routes: self.routes.component_routes(&prepared.routes, is_startup),
+            routes: self.routes.component_routes(&prepared.routes),
             process: Arc::clone(self.routes.process()),
             sockets: Arc::<ListenerSockets>::clone(&prepared.sockets),
             metrics: metrics.clone(),
             status: status.clone(),
+            is_startup: self.active.config.is_none(),
         };
         let (handle, lifetime) = match action {
             Action::Skip(old) => (Arc::clone(&old.handle), old.lifetime.clone()),

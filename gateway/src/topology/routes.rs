@@ -11,7 +11,6 @@
 mod forwarding;
 mod renames;
 
-use std::any::Any;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,11 +20,10 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::{AnyEnd, AnySpec, Process};
+use weida_bridge::adapter::{AnyEnd, AnySpec, FanOut, Process, QueueStorage, RouteStats, Upstream};
 use weida_bridge::engine::{Rate, RateLimiter, RouteEnds};
 use weida_bridge::{
-    ComponentContext, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle,
-    SourceHandle, TaskScope,
+    Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
 };
 use weida_core::Filter;
 
@@ -33,9 +31,7 @@ use super::route::forward::{ForwardContext, service_name};
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
-#[cfg(feature = "weida")]
-use crate::persistence::QueueStore;
-use crate::persistence::{Persistence, route_name};
+use crate::persistence::{Persistence, QueueStore, route_name};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
@@ -252,15 +248,10 @@ impl RouteRegistry {
     }
 
     /// Wraps `table` in the interface through which components access routes.
-    pub(super) fn component_routes(
-        self: &Arc<Self>,
-        table: &Arc<RouteSet>,
-        is_startup: bool,
-    ) -> Arc<ComponentRoutes> {
+    pub(super) fn component_routes(self: &Arc<Self>, table: &Arc<RouteSet>) -> Arc<dyn RouteTable> {
         Arc::new(ComponentRoutes {
             registry: Arc::clone(self),
             table: Arc::clone(table),
-            is_startup,
         })
     }
 
@@ -501,54 +492,14 @@ pub(super) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
 /// The routes of one configuration, as components access them. The configuration may not be active
 /// yet.
 #[derive(Debug)]
-pub struct ComponentRoutes {
+struct ComponentRoutes {
     registry: Arc<RouteRegistry>,
     table: Arc<RouteSet>,
-    /// Whether this is the configuration at startup, where a failure ends the process.
-    pub is_startup: bool,
 }
 
 impl ComponentRoutes {
-    /// Returns the routes of `cx`, or `None` if the context uses another route table, as in tests.
-    #[must_use]
-    pub fn from_context(cx: &ComponentContext) -> Option<&Self> {
-        (&*cx.routes as &dyn Any).downcast_ref()
-    }
-
-    /// Returns a route.
-    ///
-    /// # Errors
-    /// Fails if the route does not exist.
-    pub fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, RouteTableError> {
+    fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, RouteTableError> {
         self.table.get(id).ok_or(RouteTableError::UnknownRoute)
-    }
-
-    /// Returns the access to the stores of queues, unless the process has no store.
-    #[cfg(feature = "weida")]
-    pub(crate) fn queue_stores(&self) -> Option<QueueStores> {
-        Some(QueueStores {
-            persistence: self.registry.persistence.clone()?,
-            registry: Arc::clone(&self.registry),
-        })
-    }
-}
-
-/// Opens the stores of queues.
-#[cfg(feature = "weida")]
-pub(crate) struct QueueStores {
-    persistence: Arc<Persistence>,
-    registry: Arc<RouteRegistry>,
-}
-
-#[cfg(feature = "weida")]
-impl QueueStores {
-    /// Opens the spool `name`, and stops any command that works on it as an orphan.
-    pub(crate) fn open(&self, name: &RouteId) -> QueueStore {
-        let key = EngineKey::with_spool(name.clone());
-        if let Some(orphan) = self.registry.known.lock().remove(&key) {
-            orphan.route.set_stopped(false);
-        }
-        QueueStore::open(&self.persistence, name)
     }
 }
 
@@ -582,5 +533,35 @@ impl RouteTable for ComponentRoutes {
         active
             .get(route)
             .map_or(Ok(()), |route| route.set_demand(filters))
+    }
+
+    fn stats(&self, route: &RouteId) -> Arc<RouteStats> {
+        let route = self.table.get(route);
+        route.map_or_else(Arc::default, |route| Arc::clone(route.stats()))
+    }
+
+    fn set_fan_out(&self, route: &RouteId, fan_out: Weak<dyn FanOut>) {
+        if let Some(route) = self.table.get(route) {
+            route.set_fan_out(fan_out);
+        }
+    }
+
+    fn set_upstream(&self, route: &RouteId, upstream: Weak<dyn Upstream>) {
+        if let Some(route) = self.table.get(route) {
+            route.set_upstream(upstream);
+        }
+    }
+
+    fn can_store_queues(&self) -> bool {
+        self.registry.persistence.is_some()
+    }
+
+    fn open_queue(&self, name: &RouteId) -> Option<Box<dyn QueueStorage>> {
+        let persistence = self.registry.persistence.as_ref()?;
+        let key = EngineKey::with_spool(name.clone());
+        if let Some(orphan) = self.registry.known.lock().remove(&key) {
+            orphan.route.set_stopped(false);
+        }
+        Some(Box::new(QueueStore::open(persistence, name)))
     }
 }

@@ -28,6 +28,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::{Peers, Queues};
 use weida_bridge::clients::ClientRegistry;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::pressure::PressureLevel;
@@ -38,7 +39,6 @@ use super::route::{Orphan, OrphanError, RouteHandle};
 use super::routes::RouteRegistry;
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
-use crate::topology::{Peers, Queues};
 
 pub use self::alarms::{Alarm, RaisedAlarm};
 pub use self::bans::{BanError, BanInfo, BanList};

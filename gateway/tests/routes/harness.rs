@@ -16,6 +16,7 @@ use weida::{
     Binding, ClientTls, ClientTrust, Identity, Limits, Listener, ReconnectPolicy, Runtime,
     RuntimeConfig, ServerTls, Trust,
 };
+use weida_adapter::Inspector;
 use weida_bridge::adapter::Process;
 use weida_bridge::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
 use weida_bridge::{
@@ -28,7 +29,6 @@ use weida_gateway::process::identity;
 use weida_gateway::topology::route::RouteHandle;
 use weida_gateway::topology::state::GatewayState;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
-use weida_gateway::weida::Inspector;
 use weida_mqtt::MQTT;
 use weida_testkit::free_port;
 

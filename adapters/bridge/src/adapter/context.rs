@@ -119,6 +119,8 @@ pub struct ComponentContext {
     pub metrics: MetricsScope,
     /// The state of the broker connection. It outlives a restart of the component.
     pub status: BrokerStatus,
+    /// Whether this is the configuration at startup, where a failure ends the process.
+    pub is_startup: bool,
 }
 
 impl ComponentContext {
@@ -131,6 +133,7 @@ impl ComponentContext {
             sockets: Arc::new(()),
             metrics: MetricsScope::default(),
             status: BrokerStatus::default(),
+            is_startup: false,
         }
     }
 

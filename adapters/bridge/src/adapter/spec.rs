@@ -17,6 +17,10 @@ use crate::config::{
 use crate::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use crate::{AckOn, DeliveryClass, Level, Route, RouteId};
 
+/// The suffix that is appended to a route's name, and to its peer's path, for the opposite
+/// direction.
+pub const RETURN_SUFFIX: &str = ".return";
+
 /// The kind of table that configures an adapter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RoleKind {

@@ -12,7 +12,7 @@ use crate::body::Streaming;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
-use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, SpanEvent};
+use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 use crate::resync::ResyncRequests;
@@ -63,6 +63,18 @@ impl SourceHandle {
     #[must_use]
     pub fn fork(&self) -> Self {
         Self::new(self.ends.clone(), self.options)
+    }
+
+    /// Like [`fork`](Self::fork), but creates a [replay source](RouteEnds::replay_source).
+    #[must_use]
+    pub fn fork_for_replay(&self) -> Self {
+        self.ends.replay_source()
+    }
+
+    /// Returns the settings of the route's engine.
+    #[must_use]
+    pub fn settings(&self) -> &RouteSettings {
+        &self.ends.0.settings
     }
 
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.

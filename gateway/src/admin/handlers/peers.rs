@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use utoipa::ToSchema;
+use weida_bridge::adapter::PeerConnection;
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
-use crate::topology::PeerConnection;
 use crate::topology::state::GatewayState;
 
 /// A weida peer, summed over its connections.

@@ -7,12 +7,12 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::json;
 use tracing::info;
+use weida_bridge::adapter::QueueInfo;
 
 use super::dead_letter::Done;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::QueueInfo;
 use crate::topology::state::GatewayState;
 
 /// Selects a queue or a subscription.

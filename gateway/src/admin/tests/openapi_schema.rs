@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tokio::time::Instant;
+use weida_bridge::adapter::{PeerConnection, QueueControl, QueueInfo};
 use weida_bridge::engine::RouteStore as _;
 use weida_bridge::metrics::RefusedOp;
 use weida_bridge::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
@@ -16,7 +17,7 @@ use crate::config::{AuditDestination, AuditSettings};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::topology::state::{Command, ReloadResult};
-use crate::topology::{PeerConnection, QueueControl, QueueInfo, Topology, TopologyContext};
+use crate::topology::{Topology, TopologyContext};
 
 /// Validates `value` against `schema`. The error names the path of the first mismatch.
 fn validate(

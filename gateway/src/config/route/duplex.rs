@@ -1,13 +1,13 @@
 //! Adds the opposite direction to a route of a socket that both sends and receives.
 
-use weida_bridge::adapter::{AnyEnd, Exchange};
+use weida_bridge::adapter::{AnyEnd, Exchange, RETURN_SUFFIX};
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::End;
 use weida_bridge::report;
 
 use super::derive::RouteLoader;
 use super::guarantee::RouteDraft;
-use super::{RETURN_SUFFIX, RouteConfig, RouteOptions, ends};
+use super::{RouteConfig, RouteOptions, ends};
 
 impl RouteLoader<'_> {
     /// Returns the number of `[[route]]` tables whose table `key` names the socket of `end`.

@@ -34,8 +34,6 @@ pub use self::table::{
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
-/// Suffix that is appended to a route's name, and to its weida path, for the opposite direction.
-pub const RETURN_SUFFIX: &str = ".return";
 /// Number of successful attempts that close a circuit breaker.
 const BREAKER_PROBES: u32 = 3;
 

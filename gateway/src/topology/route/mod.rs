@@ -6,11 +6,9 @@
 
 pub(super) mod forward;
 mod orphan;
-mod peer;
 mod replay;
 pub mod rules;
 mod spool_move;
-pub mod stats;
 pub(crate) mod tap;
 #[cfg(test)]
 mod tests;
@@ -24,8 +22,9 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::acl::{AclRule, StoredPublish};
-use weida_bridge::adapter::{AnyEnd, GraphNode};
-use weida_bridge::body::Streaming;
+use weida_bridge::adapter::{
+    AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
+};
 use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
 use weida_bridge::pressure::PressureLevel;
@@ -33,13 +32,12 @@ use weida_bridge::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
     RouteId,
 };
+use weida_core::Filter;
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
-pub use self::peer::{DeliveryReports, FanOut, TopicDrops, Upstream};
 use self::replay::Replay;
 use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
-use self::stats::RouteStats;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
 use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, route_name};
@@ -57,7 +55,6 @@ pub struct RouteShared {
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
     taps: Arc<RouteTaps>,
-    reports: DeliveryReports,
     ends: ArcSwapOption<RouteEnds>,
     /// The active configuration, if the route is forwarded to shard 0.
     forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
@@ -85,7 +82,6 @@ impl RouteShared {
             storage,
             stats: Arc::default(),
             taps: Arc::default(),
-            reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
             forwarded: parking_lot::Mutex::default(),
             replays: (replays, Mutex::new(replay_rx)),
@@ -330,7 +326,37 @@ impl RouteHandle {
     /// Returns the state of the delivery reports that weida pushers have requested.
     #[must_use]
     pub fn reports(&self) -> &DeliveryReports {
-        &self.shared.reports
+        self.shared.stats.reports()
+    }
+
+    /// Sets the subscribers that the route publishes to. Later calls have no effect.
+    pub(crate) fn set_fan_out(&self, fan_out: Weak<dyn FanOut>) {
+        self.fan_out.get_or_init(|| fan_out);
+    }
+
+    /// Sets the publisher that the route subscribes to. Later calls have no effect.
+    pub(crate) fn set_upstream(&self, upstream: Weak<dyn Upstream>) {
+        self.upstream.get_or_init(|| upstream);
+    }
+
+    /// Returns false if the route publishes to weida and has no subscribers.
+    #[must_use]
+    pub fn has_subscribers(&self) -> bool {
+        let fan_out = self.fan_out.get().and_then(Weak::upgrade);
+        fan_out.is_none_or(|fan_out| fan_out.has_subscribers())
+    }
+
+    /// Returns the number of copies that were dropped for weida subscribers, by topic.
+    #[must_use]
+    pub fn topic_drops(&self) -> Vec<TopicDrops> {
+        let fan_out = self.fan_out.get().and_then(Weak::upgrade);
+        fan_out.map_or_else(Vec::new, |fan_out| fan_out.topic_drops())
+    }
+
+    /// See [`Upstream::set_demand`].
+    pub(crate) fn set_demand(&self, filters: &[Filter]) -> Result<(), Refusal> {
+        let upstream = self.upstream.get().and_then(Weak::upgrade);
+        upstream.map_or(Ok(()), |upstream| upstream.set_demand(self.id(), filters))
     }
 
     /// Opens a tap that samples up to `budget` of the selected messages.
@@ -430,18 +456,6 @@ impl RouteHandle {
             (PressureLevel::Full, _) => Some(0),
         };
         self.engine().set_memory_limit(limit);
-    }
-
-    /// Returns the maximum payload size, in bytes.
-    #[must_use]
-    pub fn max_message_bytes(&self) -> usize {
-        self.config.route.max_message_bytes
-    }
-
-    /// Returns the limits for streamed bodies, if the route accepts them.
-    #[must_use]
-    pub fn streaming(&self) -> Option<&Streaming> {
-        self.ends.streaming()
     }
 
     /// Returns the age of the oldest message in memory or in the spool.

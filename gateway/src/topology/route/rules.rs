@@ -8,6 +8,7 @@ mod loops;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use weida_bridge::adapter::RouteStats;
 use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Route,
     RouteId, Template,
@@ -15,7 +16,6 @@ use weida_bridge::{
 use weida_expr::{Changes, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use super::stats::RouteStats;
 use crate::config::{HeaderChanges, RouteConfig};
 
 /// The loop detection, expressions, limits and header changes of one route.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use weida_bridge::adapter::DrainPhases;
 use weida_bridge::{RouteId, TaskScope};
 
 use super::{EngineKey, RouteRegistry};
 use crate::config::Config;
-use crate::topology::drain::DrainPhases;
 use crate::topology::route::RouteHandle;
 use crate::topology::route::forward::ForwardContext;
 

@@ -8,6 +8,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::time::Instant;
 use weida_bridge::Counters;
+use weida_bridge::adapter::LoopKind;
 use weida_bridge::metrics::{
     self, BreakerState, Collector, CopyDropCause, DescriptorEncoder, Metric, RefusedCause,
     ReportLossCause, RetryCause, RouteState,
@@ -15,7 +16,6 @@ use weida_bridge::metrics::{
 
 use super::GatewayState;
 use crate::topology::route::RouteHandle;
-use crate::topology::route::stats::LoopKind;
 
 /// The collector for all routes of a process.
 #[derive(Debug)]

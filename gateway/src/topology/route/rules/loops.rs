@@ -24,14 +24,13 @@
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use weida_bridge::adapter::Subscriptions;
+use weida_bridge::adapter::{LoopKind, RouteStats, Subscriptions};
 use weida_bridge::{
     DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
     RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
 use crate::config::RouteConfig;
-use crate::topology::route::stats::{LoopKind, RouteStats};
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;

@@ -1,0 +1,392 @@
+//! The `Adapter` implementation for weida: the capabilities of weida sources and sinks, and the
+//! checks across listeners and routes.
+
+mod component;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
+    GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Streaming,
+    Support, Task, WatchedCounter,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
+use weida_core::validate_endpoint_path;
+
+pub use self::component::Inspector;
+use self::component::WeidaComponent;
+use crate::client::NOT_CONNECTED;
+use crate::config::{
+    ListenerOptions, SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig,
+    check_address, is_inlet,
+};
+use crate::routes::MAX_FILTERS;
+
+/// The adapter for the gateway's weida listeners, sources and sinks.
+#[derive(Debug)]
+pub(crate) struct WeidaAdapter;
+
+pub(crate) type Spec = ComponentSpec<WeidaAdapter>;
+
+impl WeidaConfig for WeidaAdapter {}
+
+impl Adapter for WeidaAdapter {
+    const PROTOCOL: &'static str = "weida";
+    const TITLE: &'static str = "weida";
+    const SHARED: bool = true;
+    const END_KEY: Option<&'static str> = Some("weida");
+    const WATCHED: &'static [WatchedCounter] = crate::metrics::WATCHED;
+
+    type Role = ListenerConfig;
+    type Options = ListenerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = WeidaComponent;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let section = &instance.section;
+        let unsupported_keys = [
+            "auth",
+            "tls",
+            "allow_plaintext_password",
+            "max_sessions",
+            "handshake_timeout",
+            "tenant",
+        ];
+        section.reject(&unsupported_keys, "a weida listener", out);
+        if let Some(path) = &instance.options.acl_query_path
+            && let Err(error) = validate_endpoint_path(path)
+        {
+            report!(out, error "E032" at section.value("acl_query_path"),
+                "{path:?} is not a weida path: {error}";
+                help: "write a path that starts with `/`: `acl_query_path = \"/may-i\"`");
+        }
+        InstanceCaps {
+            addresses: Vec::from_iter(Bind::check(&instance.common.bind, false, section, out)),
+            is_udp: true,
+            principals: vec![match instance.options.require_client_identity {
+                true => PrincipalKind::Peer,
+                false => PrincipalKind::Anonymous,
+            }],
+            ..InstanceCaps::default()
+        }
+    }
+
+    fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
+        if pattern == "*" || validate_endpoint_path(pattern).is_ok() {
+            return Ok(());
+        }
+        let error = ComponentError::new(format!("{pattern:?} is not a weida path"));
+        Err(error.with_help("write a whole path such as \"/events\", or \"*\" for all paths"))
+    }
+
+    fn source_exchange(source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match source.pattern() {
+            SourcePattern::Reply => Exchange::Request,
+            SourcePattern::Subscribe | SourcePattern::Pull | SourcePattern::Queue => {
+                Exchange::OneWay
+            }
+        }
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        match sink.pattern() {
+            SinkPattern::Request => Exchange::Request,
+            SinkPattern::Publish
+            | SinkPattern::Push
+            | SinkPattern::Queue
+            | SinkPattern::Subscriptions => Exchange::OneWay,
+        }
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        let (pattern, binds) = (source.pattern(), source.path().is_some());
+        source.pattern = Some(pattern);
+        source.check_topic(cx.section, out);
+        source.check_queue_keys(cx.section, out);
+        let filters = source.filters();
+        let caps = SourceCaps {
+            node: check_address(&mut source.weida, binds, cx, out),
+            address: Some(source.weida.clone()),
+            filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
+            ..SourceCaps::new(&WEIDA)
+        };
+        match pattern {
+            SourcePattern::Subscribe => SourceCaps {
+                acks: Support::No("a weida publisher does not wait for acknowledgements"),
+                fan_out: true,
+                can_retain_undeliverable: false,
+                rejections: Rejections::Unsupported,
+                initial_status: Some(NOT_CONNECTED),
+                ..caps
+            },
+            // A pusher that does not request a delivery report gets its transport receipt (QUIC's
+            // acknowledgement of the stream) before the route sees the message. It then discards
+            // the message, so a rejection loses it.
+            SourcePattern::Pull => SourceCaps {
+                is_queue: true,
+                can_retain_undeliverable: false,
+                rejections: Rejections::Lost,
+                streaming: Streaming::Supported,
+                ..caps
+            },
+            SourcePattern::Reply => caps,
+            SourcePattern::Queue => SourceCaps {
+                is_queue: true,
+                dead_letter_overflow: DeadLetterOverflow::Block,
+                initial_status: Some(NOT_CONNECTED),
+                ..caps
+            },
+        }
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        let (pattern, binds) = (sink.pattern(), sink.path().is_some());
+        sink.pattern = Some(pattern);
+        sink.check_queue_keys(cx.section, out);
+        let caps = match pattern {
+            SinkPattern::Publish => SinkCaps {
+                fan_out: true,
+                completes_immediately: true,
+                spool: Support::No("weida subscribers get a message at once or never"),
+                unroutable: Unroutable::Filter,
+                ..SinkCaps::unconfirmed(&WEIDA, "weida subscribers do not acknowledge")
+            },
+            SinkPattern::Push => SinkCaps {
+                fixed_destination: true,
+                confirms: Level::Accepted,
+                max_ack: (Level::Processed, "`processed` is the highest level"),
+                peer_reports: true,
+                streaming: Streaming::Supported,
+                ..SinkCaps::new(&WEIDA)
+            },
+            SinkPattern::Queue | SinkPattern::Subscriptions => SinkCaps {
+                fixed_destination: pattern == SinkPattern::Queue,
+                confirms: Level::Stored,
+                max_ack: (
+                    Level::Stored,
+                    "a queue confirms a message when it is on disk",
+                ),
+                acks_from_store: true,
+                unroutable: Unroutable::Filter,
+                ..SinkCaps::new(&WEIDA)
+            },
+            SinkPattern::Request => SinkCaps {
+                max_ack: (
+                    Level::Receipt,
+                    "a weida replier confirms only the receipt, or replies",
+                ),
+                acks_before_reply: true,
+                times_out_request_attempts: true,
+                ..SinkCaps::new(&WEIDA)
+            },
+        };
+        let node = check_address(&mut sink.weida, binds, cx, out);
+        SinkCaps {
+            // A source at a queue's path feeds the queue, and does not read it.
+            node: if sink.is_queue() {
+                GraphNode::Unknown
+            } else {
+                node
+            },
+            address: Some(sink.weida.clone()),
+            template: sink.topic.clone(),
+            initial_status: (!binds).then_some(NOT_CONNECTED),
+            ..caps
+        }
+    }
+
+    fn validate(specs: &mut [Spec], out: &mut Diagnostics) {
+        for spec in specs {
+            check_shared_paths(spec, out);
+            check_filter_count(spec, out);
+            check_queues(spec, out);
+            check_acl(spec, out);
+            check_return_acl(spec, out);
+        }
+    }
+
+    async fn build(
+        spec: &Spec,
+        cx: ComponentContext,
+    ) -> Result<(WeidaComponent, Task), ComponentError> {
+        WeidaComponent::build(spec, &cx)
+    }
+}
+
+/// A route's source or destination that binds a path on the weida listeners.
+pub(crate) struct BoundEnd<'a> {
+    pub(crate) route: &'a RouteId,
+    pub(crate) path: &'a str,
+    /// The source's pattern, `Queue` for a queue or its subscriptions, or `None` for a publisher.
+    pub(crate) pattern: Option<SourcePattern>,
+    section: &'a Section,
+}
+
+pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
+    let sinks = spec.sinks.iter().filter_map(|sink| {
+        Some(BoundEnd {
+            route: &sink.spec.route.id,
+            path: sink.config.path()?,
+            pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
+            section: &sink.section,
+        })
+    });
+    let sources = spec.sources.iter().filter_map(|source| {
+        Some(BoundEnd {
+            route: &source.spec.route.id,
+            path: source
+                .config
+                .path()
+                .filter(|_| !is_inlet(spec, &source.spec.route.id))?,
+            pattern: source.config.pattern,
+            section: &source.section,
+        })
+    });
+    sinks.chain(sources).collect()
+}
+
+/// Checks the routes that share a queue, which `check_shared_paths` allows.
+fn check_queues(spec: &Spec, out: &mut Diagnostics) {
+    let sinks = Vec::from_iter(spec.sinks.iter().filter(|sink| sink.config.is_queue()));
+    for (index, sink) in sinks.iter().enumerate() {
+        let path = &sink.config.weida;
+        for first in sinks[..index]
+            .iter()
+            .filter(|first| first.config.weida == *path)
+        {
+            let route = &first.spec.route.id;
+            let message = if first.config.pattern() != sink.config.pattern() {
+                format!("route `{route}` binds {path} with another pattern")
+            } else if is_inlet(spec, route) && is_inlet(spec, &sink.spec.route.id) {
+                format!("route `{route}` already receives what peers send to {path}")
+            } else {
+                continue;
+            };
+            let help = "choose another path for this route";
+            out.error("E034", sink.section.value("weida"), message, help);
+            break;
+        }
+    }
+    let mut consumed = BTreeMap::new();
+    for source in &spec.sources {
+        let (config, route) = (&source.config, &source.spec.route.id);
+        if config.pattern() == SourcePattern::Queue
+            && let Some(first) = consumed.insert((&config.weida, &config.subscription), route)
+        {
+            report!(out, error "E034" at source.section.value("weida"),
+                "route `{first}` already consumes this queue, and each message goes to one consumer";
+                help: "give each route its own queue, or its own `subscription`");
+        }
+    }
+}
+
+/// Checks that routes share a path only if all of them publish at it, or fill a queue there.
+fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
+    let ends = bound_ends(spec);
+    for (index, end) in ends.iter().enumerate() {
+        let path = end.path;
+        let mut listeners = spec.instances.iter();
+        let query_listener =
+            listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
+        let first = ends[..index].iter().find(|first| first.path == path);
+        let message = match (
+            query_listener,
+            first.map(|first| (first.route, first.pattern)),
+        ) {
+            (Some(listener), _) => format!("{path} is the `acl_query_path` of `{}`", listener.name),
+            (None, Some((route, pattern))) if pattern != end.pattern => {
+                format!("route `{route}` binds {path} with another pattern")
+            }
+            (None, Some((route, Some(SourcePattern::Pull | SourcePattern::Reply)))) => {
+                format!("route `{route}` already receives what peers send to {path}")
+            }
+            (None, _) => continue,
+        };
+        let help = "choose another path for this route";
+        out.error("E034", end.section.value("weida"), message, help);
+    }
+}
+
+/// Checks that the routes that share the connection to one publisher do not exceed its filter
+/// limit.
+fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
+    let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
+    let sources = spec.sources.iter();
+    for source in sources.filter(|source| source.config.pattern() == SourcePattern::Subscribe) {
+        let url = &source.config.weida;
+        let filters = by_url.entry(url).or_default();
+        let was_within_limit = filters.len() <= MAX_FILTERS;
+        filters.extend(source.config.filters());
+        if was_within_limit && filters.len() > MAX_FILTERS {
+            report!(out, error "E043" at source.section.value("topic"),
+                "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the \
+                 publisher would close their connection";
+                help: "combine filters with wildcards, or publish some topics at a second path");
+        }
+    }
+}
+
+/// Warns about the path of a derived opposite direction that no ACL rule allows. The file does not
+/// name that path, so it is easy to miss.
+fn check_return_acl(spec: &Spec, out: &mut Diagnostics) {
+    for end in bound_ends(spec) {
+        let path = end.path;
+        let key = end.pattern.map_or("subscribe", |_| "publish");
+        let mut allowed = spec.acl.iter().flat_map(|rule| match end.pattern {
+            Some(_) => &rule.publish,
+            None => &rule.subscribe,
+        });
+        if path.ends_with(RETURN_SUFFIX) && !allowed.any(|entry| entry == "*" || entry == path) {
+            report!(out, warning "W012" at end.section.value("weida"),
+                "no ACL rule allows {path}, which carries the opposite direction of this route";
+                help: "add {path:?} to `{key}` in the `[[acl]]` rule for the other gateway");
+        }
+    }
+}
+
+fn check_acl(spec: &Spec, out: &mut Diagnostics) {
+    let ends = bound_ends(spec);
+    for rule in &spec.acl {
+        // Skip a rule that applies to all listeners: its entries may be topics of another protocol.
+        if rule.listener.is_none() {
+            continue;
+        }
+        for (key, paths, verb) in [
+            ("publish", &rule.publish, "receives"),
+            ("subscribe", &rule.subscribe, "publishes"),
+        ] {
+            let matches_direction = |end: &&BoundEnd<'_>| {
+                end.pattern == Some(SourcePattern::Queue)
+                    || end.pattern.is_some() == (key == "publish")
+            };
+            for (index, path) in paths.iter().enumerate() {
+                if path.starts_with('/')
+                    && !ends
+                        .iter()
+                        .filter(matches_direction)
+                        .any(|end| end.path == path)
+                {
+                    report!(out, warning "W010" at rule.section.item(key, index),
+                        "no route {verb} at {path}";
+                        help: "write the whole path of a route, or remove this entry");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! The component that runs the weida runtime and applies reloads to it.
+
+use std::collections::HashSet;
+use std::future::ready;
+use std::panic::resume_unwind;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+use weida::Trust;
+use weida_bridge::acl::AclRule;
+use weida_bridge::adapter::{ComponentError, Peers, PreparedReload, Reload, ReloadPlan, Task};
+use weida_bridge::config::{Bind, Limits};
+use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
+
+use super::{Spec, WeidaAdapter, bound_ends};
+use crate::listener::{Listener, max_message_bytes};
+use crate::metrics::{RuntimeMetrics, peer_connections};
+use crate::routes::{ActiveRoutes, RouteChanges};
+use crate::runtime::{RuntimeContext, trust};
+
+/// How long the task of a removed component may take to finish its last transfers.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between checks for connections whose key is no longer trusted, or whose certificate has
+/// expired.
+const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The handle to the weida runtime.
+pub(crate) struct WeidaComponent(Arc<ComponentState>);
+
+struct ComponentState {
+    context: RuntimeContext,
+    active: Mutex<ActiveConfig>,
+    /// The tasks that the last reload created, until the component's main task spawns them.
+    queued: Mutex<Vec<BoxFuture<'static, ()>>>,
+    has_queued: Notify,
+    metrics: RuntimeMetrics,
+}
+
+#[derive(Default)]
+struct ActiveConfig {
+    listeners: Vec<Listener>,
+    routes: ActiveRoutes,
+}
+
+impl WeidaComponent {
+    pub(crate) fn build(
+        spec: &Spec,
+        cx: &ComponentContext,
+    ) -> Result<(Self, Task), ComponentError> {
+        let shared = Arc::new(ComponentState {
+            context: RuntimeContext::new(&spec.settings.identity, cx)?,
+            active: Mutex::default(),
+            queued: Mutex::default(),
+            has_queued: Notify::new(),
+            metrics: RuntimeMetrics::new(&cx.metrics),
+        });
+        // Apply the first configuration right away. No peer can observe it yet, because the
+        // listeners open only when the task starts.
+        let mut update =
+            PreparedUpdate::prepare(&shared, spec, &spec.routes().cloned().collect(), cx)?;
+        update.apply();
+        shared.queue_tasks(update.tasks);
+
+        *cx.shared::<Inspector>().0.lock() = Arc::downgrade(&shared);
+        let (component, peers) = (Self(Arc::clone(&shared)), cx.shared::<Peers>());
+        let task = Task::after(async move {
+            shared.open_listeners().await?;
+            let weak = Arc::downgrade(&shared);
+            peers.set(move || {
+                let shared = weak.upgrade();
+                shared.map_or_else(Vec::new, |shared| peer_connections(&shared.context.runtime))
+            });
+            Ok(Task::new(|shutdown| shared.run(shutdown)))
+        });
+        Ok((component, task))
+    }
+}
+
+impl ComponentState {
+    fn listeners(&self) -> Vec<Listener> {
+        self.active.lock().listeners.clone()
+    }
+
+    async fn open_listeners(&self) -> Result<(), ComponentError> {
+        for listener in self.listeners() {
+            listener.open().await?;
+        }
+        Ok(())
+    }
+
+    fn disconnect_untrusted(&self) {
+        let connections = self.context.runtime.disconnect_untrusted();
+        if connections > 0 {
+            info!(
+                code = "WEI009",
+                connections, "closed connections of peers that are no longer trusted"
+            );
+        }
+    }
+
+    fn queue_tasks(&self, tasks: Vec<BoxFuture<'static, ()>>) {
+        self.queued.lock().extend(tasks);
+        self.has_queued.notify_one();
+    }
+
+    async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), ComponentError> {
+        let mut tasks = JoinSet::new();
+        let mut trust_check = interval(TRUST_CHECK_INTERVAL);
+        trust_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            for task in std::mem::take(&mut *self.queued.lock()) {
+                tasks.spawn(task);
+            }
+            if shutdown.is_cancelled() {
+                break;
+            }
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                () = self.has_queued.notified() => {}
+                _ = trust_check.tick() => self.disconnect_untrusted(),
+                Some(ended) = tasks.join_next() => {
+                    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+                        resume_unwind(panic);
+                    }
+                }
+            }
+        }
+        let context = &self.context;
+        context.stop_sources.cancel();
+        context.stop_sinks.cancel();
+        let deadline = context.phases.deadline();
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + REMOVAL_TIMEOUT);
+        let finished = async { while tasks.join_next().await.is_some() {} };
+        let _: Result<(), _> = timeout_at(deadline, finished).await;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let _: weida::Drained = context.runtime.clone().drain(remaining).await;
+        Ok(())
+    }
+}
+
+impl Component<WeidaAdapter> for WeidaComponent {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, WeidaAdapter>) -> Reload {
+        // A path is bound on every listener, with that listener's size limit. So a route that binds
+        // a path must be rebuilt if the listeners or their limits change.
+        let listeners = |spec: &Spec, route_limit: Option<usize>| {
+            let listeners = spec.instances.iter().map(|listener| {
+                let limit = route_limit.map(|limit| limit.min(max_message_bytes(listener)));
+                (Arc::clone(&listener.name), limit)
+            });
+            listeners.collect::<Vec<_>>()
+        };
+        let sources = plan
+            .next
+            .sources
+            .iter()
+            .filter(|source| source.config.path().is_some());
+        let sources = sources.map(|source| (&source.spec.route, true));
+        let sinks = plan
+            .next
+            .sinks
+            .iter()
+            .filter(|sink| sink.config.path().is_some());
+        for (route, is_source) in sources.chain(sinks.map(|sink| (&sink.spec.route, false))) {
+            let limit = is_source.then_some(route.max_message_bytes);
+            if listeners(plan.current, limit) != listeners(plan.next, limit) {
+                plan.recreated_routes.insert(route.id.clone());
+            }
+        }
+        Reload::InPlace
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, WeidaAdapter>,
+        cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        check_restart_only_keys(plan.current, plan.next)?;
+        Ok(Some(Box::new(PreparedUpdate::prepare(
+            &self.0,
+            plan.next,
+            plan.recreated_routes,
+            &cx,
+        )?)))
+    }
+
+    fn removed(&self, _routes_moved: bool) {
+        self.0.context.stop_sources.cancel();
+        let listeners = std::mem::take(&mut self.0.active.lock().listeners);
+        self.0.queue_tasks(
+            listeners
+                .iter()
+                .filter_map(|listener| listener.retire(&[]))
+                .collect(),
+        );
+    }
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        self.0
+            .listeners()
+            .iter()
+            .map(Listener::local_address)
+            .collect()
+    }
+
+    fn refresh_metrics(&self) {
+        self.0.metrics.refresh(&self.0.context.runtime);
+        self.0.active.lock().routes.refresh_metrics();
+        self.0
+            .listeners()
+            .iter()
+            .for_each(Listener::refresh_metrics);
+    }
+}
+
+/// Gives tests access to the running listeners. Tests get this value from `Process::shared`.
+#[derive(Debug, Default)]
+pub struct Inspector(Mutex<Weak<ComponentState>>);
+
+impl Inspector {
+    /// Returns the paths and the socket of each open listener.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<(weida::Listener, Arc<weida::Binding>)> {
+        let shared = self.0.lock().upgrade();
+        let listeners = shared.map_or_else(Vec::new, |shared| shared.listeners());
+        listeners.iter().filter_map(Listener::inspect).collect()
+    }
+}
+
+/// Rejects changes to the listener settings that require a restart, such as how peers are
+/// authenticated.
+fn check_restart_only_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
+    let trusts_all = |spec: &Spec| spec.settings.identity.trust.is_empty();
+    for new in &next.instances {
+        let Some(old) = current.instances.iter().find(|old| old.name == new.name) else {
+            continue;
+        };
+        let key = if old.options.require_client_identity != new.options.require_client_identity {
+            format!("listener.{}.require_client_identity", new.name)
+        } else if old.options.acl_query_path != new.options.acl_query_path {
+            format!("listener.{}.acl_query_path", new.name)
+        } else if trusts_all(current) != trusts_all(next) {
+            let reason = "a running weida listener cannot start or stop accepting every key";
+            return Err(ComponentError::needs_restart("identity.trust", reason));
+        } else {
+            continue;
+        };
+        return Err(ComponentError::needs_restart(
+            key,
+            "this key cannot change while the listener is running",
+        ));
+    }
+    Ok(())
+}
+
+/// The next configuration of the component. Until it is applied, peers cannot observe it: no path
+/// is registered yet, and its new sockets do not respond.
+struct PreparedUpdate {
+    shared: Arc<ComponentState>,
+    listeners: Vec<Listener>,
+    acl: Vec<AclRule>,
+    limits: Limits,
+    trust: Trust,
+    routes: RouteChanges,
+    route_table: Arc<dyn RouteTable>,
+    tasks: Vec<BoxFuture<'static, ()>>,
+}
+
+impl PreparedUpdate {
+    fn prepare(
+        shared: &Arc<ComponentState>,
+        spec: &Spec,
+        rebuilt_routes: &HashSet<RouteId>,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let running = shared.listeners();
+        let trusts_all = spec.settings.identity.trust.is_empty();
+        let listeners = spec.instances.iter().map(|instance| {
+            let old = running.iter().find(|old| *old.name() == *instance.name);
+            Listener::prepare(instance, old, &shared.context, trusts_all, cx)
+        });
+        let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
+        for end in bound_ends(spec) {
+            listeners
+                .iter()
+                .try_for_each(|listener| listener.check_path(end.route, end.path, end.pattern))?;
+        }
+        Ok(Self {
+            shared: Arc::clone(shared),
+            listeners,
+            acl: spec.acl.clone(),
+            limits: spec.settings.limits.clone(),
+            trust: trust(&spec.settings.identity),
+            routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
+            route_table: Arc::clone(&cx.routes),
+            tasks: Vec::new(),
+        })
+    }
+
+    /// Applies the new trust list, ACLs and routes. The new tasks are collected in `tasks`, but not
+    /// spawned yet.
+    ///
+    /// The ACLs are applied before the paths are bound, because binding a publisher authorizes the
+    /// subscriptions that are pending at its path.
+    fn apply(&mut self) {
+        let (context, tasks) = (&self.shared.context, &mut self.tasks);
+        context.trust.update(self.trust.clone());
+        for listener in &self.listeners {
+            listener.configure(&self.acl, self.routes.publish_paths());
+            listener.access().reload(&self.limits);
+            tasks.extend(listener.serve_acl_queries(context));
+        }
+        let mut active = self.shared.active.lock();
+        let changes = std::mem::take(&mut self.routes);
+        active
+            .routes
+            .apply(changes, &*self.route_table, &self.listeners, context, tasks);
+        let previous = std::mem::replace(&mut active.listeners, self.listeners.clone());
+        tasks.extend(
+            previous
+                .iter()
+                .filter_map(|old| old.retire(&self.listeners)),
+        );
+    }
+}
+
+impl PreparedReload for PreparedUpdate {
+    fn before_routes(&mut self) -> BoxFuture<'_, ()> {
+        self.apply();
+        Box::pin(ready(()))
+    }
+
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
+        let Self {
+            shared,
+            listeners,
+            tasks,
+            ..
+        } = *self;
+        shared.queue_tasks(tasks);
+        Box::pin(async move {
+            for listener in listeners {
+                if let Err(error) = listener.open().await {
+                    error!(
+                        code = "WEI008", name = listener.name(), err = %error,
+                        "failed to apply a reload"
+                    );
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,356 @@
+//! The configuration keys of weida listeners, sources and destinations, and their validation.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::adapter::{ComponentSpec, EndContext, GraphNode};
+use weida_bridge::config::{
+    Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
+};
+use weida_bridge::{Adapter, RouteId, report};
+use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
+
+const FILTER_SYNTAX: &str =
+    "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
+
+/// Maximum length of the name of a durable subscription.
+pub(crate) const MAX_SUBSCRIPTION_NAME_BYTES: usize = 128;
+
+/// An adapter with the keys of this module. It lets the lower layers read a `ComponentSpec`.
+pub(crate) trait WeidaConfig:
+    Adapter<Role = ListenerConfig, Options = ListenerOptions, Source = SourceConfig, Sink = SinkConfig>
+{
+}
+
+/// The keys of a weida listener.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub(crate) struct ListenerOptions {
+    /// Requires peers to authenticate with a key. Otherwise all peers are `anonymous`, even those
+    /// with a key.
+    #[default(true)]
+    pub(crate) require_client_identity: bool,
+    /// A path at which a peer can query whether it may subscribe, since subscriptions are never
+    /// acknowledged. The request `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or
+    /// `false`.
+    pub(crate) acl_query_path: Option<String>,
+}
+
+/// The keys of a weida source.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+pub(crate) struct SourceConfig {
+    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher or
+    /// queue.
+    pub(crate) weida: String,
+    /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
+    /// the rest. The default is `"#"`.
+    pub(crate) topic: Option<OneOrMany<String>>,
+    /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
+    pub(crate) pattern: Option<SourcePattern>,
+    /// The name of a durable subscription to register at the URL. It belongs to this gateway's key,
+    /// and collects the messages that match `topic` while the gateway is disconnected. Implies
+    /// `pattern = "queue"`.
+    pub(crate) subscription: Option<String>,
+}
+
+/// How the gateway receives from weida peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SourcePattern {
+    /// The gateway subscribes to the publisher at the URL.
+    Subscribe,
+    /// Peers push messages to the gateway's path.
+    Pull,
+    /// Peers send requests to the gateway's path, and get the destination's replies.
+    Reply,
+    /// The gateway consumes the queue at the URL, and acknowledges each message when the route has
+    /// delivered it.
+    Queue,
+}
+
+/// The keys of a weida destination.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub(crate) struct SinkConfig {
+    /// A path to serve on every weida listener, such as `"/events"`, or the URL of a peer:
+    /// `"weida://sha256:HEX@HOST:PORT/path"`.
+    pub(crate) weida: String,
+    /// The template for the topic. The default keeps the source's topic.
+    pub(crate) topic: Option<String>,
+    /// How the gateway sends. The default is `publish` for a path and `push` for a URL.
+    pub(crate) pattern: Option<SinkPattern>,
+    /// The number of messages at which a queue, or one durable subscription, is full. The default
+    /// is 100,000.
+    pub(crate) max_messages: Option<Count<1, 10_000_000>>,
+    /// The size at which a queue, or one durable subscription, is full. The default is 256 MiB.
+    pub(crate) max_bytes: Option<Size<KIB, { 1024 * GIB }>>,
+    /// Maximum number of durable subscriptions. The default is 1000.
+    pub(crate) max_subscriptions: Option<Count<1, 100_000>>,
+    /// How long a durable subscription may have no consumer before it is deleted with its messages.
+    /// Time in which the gateway is stopped does not count. The default is 7 days.
+    pub(crate) subscription_expiry: Option<Time<SECOND, YEAR>>,
+}
+
+/// How the gateway sends to weida peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SinkPattern {
+    /// The gateway publishes to the subscribers of its path.
+    Publish,
+    /// The gateway pushes to the puller at the URL.
+    Push,
+    /// The gateway sends requests to the replier at the URL, and returns the replies to the source.
+    Request,
+    /// The gateway stores the messages in a queue at its path, and gives each to one consumer.
+    Queue,
+    /// Peers register durable subscriptions at the gateway's path. The gateway stores each message
+    /// until all matching subscriptions have acknowledged it.
+    Subscriptions,
+}
+
+/// Returns whether `name` can name a durable subscription.
+pub(crate) fn is_subscription_name(name: &str) -> bool {
+    (1..=MAX_SUBSCRIPTION_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+fn is_url(address: &str) -> bool {
+    !address.starts_with('/') && address.contains("://")
+}
+
+impl SourceConfig {
+    pub(crate) fn pattern(&self) -> SourcePattern {
+        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
+            true if self.subscription.is_some() => SourcePattern::Queue,
+            true => SourcePattern::Subscribe,
+            false => SourcePattern::Pull,
+        })
+    }
+
+    /// Returns the path that the source binds, if it binds one.
+    pub(crate) fn path(&self) -> Option<&str> {
+        matches!(self.pattern(), SourcePattern::Pull | SourcePattern::Reply).then_some(&self.weida)
+    }
+
+    /// Returns the valid filters, or `#` if there are none.
+    pub(crate) fn filters(&self) -> Vec<Filter> {
+        let written = self.topic.iter().flatten();
+        let mut filters = Vec::from_iter(written.filter_map(|text| Filter::new(text.clone()).ok()));
+        if filters.is_empty() {
+            filters.extend(Filter::new("#"));
+        }
+        filters
+    }
+
+    pub(crate) fn check_queue_keys(&self, section: &Section, out: &mut Diagnostics) {
+        let is_queue = self.pattern() == SourcePattern::Queue;
+        if is_queue && self.filters().len() > 1 {
+            report!(out, error "E035" at section.value("topic"),
+                "a queue is consumed with one filter";
+                help: "combine the filters with wildcards");
+        }
+        match &self.subscription {
+            Some(_) if !is_queue => report!(out, error "E031" at section.key("subscription"),
+                "`subscription` needs the URL of another gateway and `pattern = \"queue\"`";
+                help: "remove `subscription`, or write that URL and remove `pattern`"),
+            Some(name) if !is_subscription_name(name) => {
+                report!(out, error "E011" at section.value("subscription"),
+                    "{name:?} is not a valid name";
+                    help: "use 1 to {MAX_SUBSCRIPTION_NAME_BYTES} bytes, and no control character");
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    pub(crate) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
+        let Some(topics) = &self.topic else { return };
+        if self.path().is_some() {
+            return report!(out, error "E031" at section.key("topic"),
+                "`topic` has no effect: peers choose what they send to a path";
+                help: "remove `topic`, and give each kind of message its own path");
+        }
+        if topics.is_empty() {
+            report!(out, error "E035" at section.value("topic"), "`topic` is empty";
+                help: "remove `topic` to subscribe to everything");
+        }
+        for (index, text) in topics.iter().enumerate() {
+            let help = translate_wildcards(text).map(|filter| format!("write {filter:?}"));
+            if let Err(error) = Filter::new(text.clone()) {
+                report!(out, error "E035" at section.item("topic", index),
+                    "{text:?} is not a weida filter: {error}";
+                    help: "{}", help.as_deref().unwrap_or(FILTER_SYNTAX));
+            } else if let Some(help) = help {
+                report!(out, warning "W022" at section.item("topic", index),
+                    "{text:?} looks like another protocol's filter; weida's wildcards are `*` and \
+                     `#`";
+                    help: "{help}");
+            }
+        }
+    }
+}
+
+/// Converts an MQTT or NATS filter with wildcards to weida syntax. Returns `None` if `text` needs
+/// no conversion or the result is invalid.
+fn translate_wildcards(text: &str) -> Option<String> {
+    let is_mqtt = text.split('/').any(|level| matches!(level, "+" | "#"));
+    let separator = if is_mqtt { '/' } else { '.' };
+    let levels = text.split(separator).map(|level| match level {
+        "+" => "*",
+        ">" => "#",
+        other => other,
+    });
+    let translated = levels.collect::<Vec<_>>().join(".");
+    (translated != text && Filter::new(translated.clone()).is_ok()).then_some(translated)
+}
+
+impl SinkConfig {
+    pub(crate) fn pattern(&self) -> SinkPattern {
+        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
+            true => SinkPattern::Push,
+            false => SinkPattern::Publish,
+        })
+    }
+
+    /// Returns the path that the sink binds, if it binds one.
+    pub(crate) fn path(&self) -> Option<&str> {
+        (self.pattern() == SinkPattern::Publish || self.is_queue()).then_some(&self.weida)
+    }
+
+    /// Returns whether the gateway stores the messages for consumers.
+    pub(crate) fn is_queue(&self) -> bool {
+        matches!(
+            self.pattern(),
+            SinkPattern::Queue | SinkPattern::Subscriptions
+        )
+    }
+
+    pub(crate) fn check_queue_keys(&self, section: &Section, out: &mut Diagnostics) {
+        let keys = [
+            "max_subscriptions",
+            "subscription_expiry",
+            "max_messages",
+            "max_bytes",
+        ];
+        let unused = match self.pattern() {
+            SinkPattern::Subscriptions => &[],
+            SinkPattern::Queue => &keys[..2],
+            SinkPattern::Publish | SinkPattern::Push | SinkPattern::Request => &keys[..],
+        };
+        for key in unused.iter().filter(|key| section.has(key)) {
+            let pattern = if keys[..2].contains(key) {
+                "subscriptions"
+            } else {
+                "queue"
+            };
+            report!(out, error "E031" at section.key(key), "`{key}` has no effect with this pattern";
+                help: "remove it, or serve a path with `pattern = \"{pattern}\"`");
+        }
+    }
+}
+
+/// Returns whether a route has a queue's path as both its source and its destination. The messages
+/// that peers send to that queue then pass through the route.
+pub(crate) fn is_inlet(spec: &ComponentSpec<impl WeidaConfig>, route: &RouteId) -> bool {
+    let source = spec.sources.iter().find(|end| end.spec.route.id == *route);
+    let sink = spec.sinks.iter().find(|end| end.spec.route.id == *route);
+    source.zip(sink).is_some_and(|(source, sink)| {
+        (source.config.pattern(), sink.config.pattern())
+            == (SourcePattern::Pull, SinkPattern::Queue)
+            && source.config.weida == sink.config.weida
+    })
+}
+
+/// Validates the `weida` key of a source or destination: a path if `binds` is set, and otherwise a
+/// URL, which is normalized in place. Returns its node in the route graph.
+pub(crate) fn check_address(
+    address: &mut String,
+    binds: bool,
+    cx: &EndContext<'_, impl Adapter>,
+    out: &mut Diagnostics,
+) -> GraphNode {
+    let pattern = cx.section.text("pattern").unwrap_or_default();
+    let location = cx.section.value("weida");
+    if address.contains(['{', '}']) {
+        report!(out, error "E036" at location, "a weida path cannot be a template";
+            help: "write a fixed path, and put the template in the destination's `topic`");
+    } else if binds && is_url(address) {
+        report!(out, error "E032" at location,
+            "pattern \"{pattern}\" serves a path of this gateway, not a URL";
+            help: "write a path such as `weida = \"/events\"`, or remove `pattern`");
+    } else if !binds && address.starts_with('/') {
+        report!(out, error "E032" at location,
+            "pattern \"{pattern}\" connects to a peer and needs its URL";
+            help: "write `weida = \"weida://sha256:HEX@HOST:PORT{address}\"`, or remove `pattern`");
+    } else if !binds {
+        return check_url(address, cx, out);
+    } else if let Err(error) = validate_endpoint_path(address) {
+        report!(out, error "E032" at location, "{address:?} is not a weida path: {error}";
+            help: "write a path that starts with `/`, such as `weida = \"/events\"`");
+    } else if cx.instances.is_empty() {
+        report!(out, error "E033" at location, "no weida listener serves {address}";
+            help: "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and \
+                   `bind = \"127.0.0.1:7443\"`");
+    } else {
+        return local_node(address);
+    }
+    GraphNode::Unknown
+}
+
+fn local_node(path: &str) -> GraphNode {
+    GraphNode::Local(format!("weida {path}"))
+}
+
+fn check_url(
+    url: &mut String,
+    cx: &EndContext<'_, impl Adapter>,
+    out: &mut Diagnostics,
+) -> GraphNode {
+    const HELP: &str = "write `weida = \"weida://sha256:HEX@HOST:PORT/path\"`";
+    let location = cx.section.value("weida");
+    let is_trust_empty = cx.scope.settings.identity.trust.is_empty();
+    match (url.split_once("://"), EndpointAddr::parse(url)) {
+        (Some((scheme, _)), _) if scheme != weida_core::SCHEME => {
+            let is_local = matches!(scheme.trim_start_matches("weida+"), "unix" | "inproc");
+            let code = if is_local { "E004" } else { "E032" };
+            let message = format!("the gateway cannot connect to a `{scheme}` URL here");
+            out.error(code, location, message, HELP);
+        }
+        (_, Err(error)) => {
+            let mut message = error.to_string();
+            if !message.contains(&*url) {
+                message = format!("{url:?} is not a weida URL: {message}");
+            }
+            out.error("E032", location, message, HELP);
+        }
+        (_, Ok(address)) if address.peer.is_none() && is_trust_empty => {
+            report!(out, error "E081" at location,
+                "{url:?} can never be reached: it names no key, and `identity.trust` is empty";
+                help: "put the peer's fingerprint in the URL, as in `{}`, or add it to \
+                       `identity.trust`", url.replacen("://", "://sha256:HEX@", 1));
+        }
+        (_, Ok(address)) => {
+            *url = address.to_string();
+            let port = address.port.unwrap_or(DEFAULT_PORT);
+            let local_listener = cx.scope.own_listener("weida", &address.host, port);
+            return local_listener.map_or(GraphNode::Unknown, |_| local_node(&address.path));
+        }
+    }
+    GraphNode::Unknown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_of_other_protocols_are_translated() {
+        for (text, expected) in [
+            ("plant/+/temp", Some("plant.*.temp")),
+            ("plant/#", Some("plant.#")),
+            ("plant.>", Some("plant.#")),
+            ("plant.*.#", None),
+            ("a/b", None),
+            ("#", None),
+        ] {
+            assert_eq!(translate_wildcards(text).as_deref(), expected, "{text}");
+        }
+    }
+}

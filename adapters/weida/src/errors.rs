@@ -1,0 +1,146 @@
+//! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
+//! `docs/decisions/0046-between-gateways.md#reports` lists the codes.
+
+use weida::{Error, StopReason, TransferFailure, codes};
+use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
+
+// Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
+// to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).
+pub(crate) const TOO_LARGE: u64 = 64;
+const BAD_NAME: u64 = 65;
+const HEADERS_TOO_LARGE: u64 = 66;
+const EXPIRED: u64 = 67;
+pub(crate) const NOT_AUTHORIZED: u64 = 68;
+
+/// A failed attempt to send a message.
+#[derive(Debug, PartialEq)]
+pub(crate) enum SendFailure {
+    /// The peer did not accept the message, but may accept it later.
+    Unavailable(String),
+    /// The peer did not accept the message, and did not say whether the message is at fault.
+    Uncertain(String),
+    /// The peer did not accept the message because it is shutting down.
+    Draining,
+    /// The connection ended, and the message may have arrived.
+    Lost,
+    /// Sending the message again would not help.
+    Final(Outcome, String),
+}
+
+impl SendFailure {
+    pub(crate) fn dropped(cause: DropCause, reason: impl Into<String>) -> Self {
+        Self::Final(Outcome::Dropped(cause), reason.into())
+    }
+
+    pub(crate) fn refused(refusal: Refusal, reason: impl Into<String>) -> Self {
+        Self::Final(Outcome::Refused(refusal), reason.into())
+    }
+
+    /// Classifies the error of a push. `stop` is the reason with which the peer stopped the stream,
+    /// if it did.
+    pub(crate) fn from_error(error: &Error, stop: Option<StopReason>) -> Self {
+        match error {
+            _ if stop == Some(StopReason::ShuttingDown) => Self::Draining,
+            Error::Rejected => Self::from_code(codes::REJECTED),
+            Error::UnknownEndpoint => Self::from_code(codes::UNKNOWN_ENDPOINT),
+            Error::Unsupported => Self::from_code(codes::UNSUPPORTED),
+            Error::Indeterminate => Self::Lost,
+            // Any other error means that the peer stopped the stream, or that the payload was not
+            // sent completely. So the message was not delivered.
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
+
+    /// Classifies a stream stop code, or the rejection code in a delivery report.
+    pub(crate) fn from_code(code: u64) -> Self {
+        let unavailable = |reason: &str| Self::Unavailable(reason.to_owned());
+        match code {
+            codes::SHUTDOWN => Self::Draining,
+            codes::REJECTED => Self::refused(Refusal::Rejected, "the peer rejected the message"),
+            codes::UNKNOWN_ENDPOINT => unavailable("the peer has no route at this path"),
+            NOT_AUTHORIZED => Self::refused(
+                Refusal::NotAuthorized,
+                "the peer has no ACL rule that lets this gateway's key publish to this path; add one \
+                 there, then run `routes dead replay`",
+            ),
+            codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),
+            TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),
+            BAD_NAME => Self::refused(Refusal::BadName, "the peer cannot use the topic"),
+            HEADERS_TOO_LARGE => Self::dropped(
+                DropCause::HeadersTooLarge,
+                "the headers are too large for the peer",
+            ),
+            EXPIRED => Self::Final(Outcome::Expired, "the message expired at the peer".into()),
+            codes::CANCELED | codes::LIMIT_EXCEEDED | codes::RESTARTING => {
+                unavailable("the peer cannot take messages now")
+            }
+            _ => Self::Uncertain(format!("the peer refused the message with code {code}")),
+        }
+    }
+
+    /// Completes a delivery to `destination` with this failure.
+    pub(crate) fn complete(self, sink: &Completer, id: DeliveryId, destination: &str) {
+        let (outcome, reason) = match self {
+            Self::Unavailable(reason) => (Outcome::Unavailable, reason),
+            Self::Uncertain(reason) => (Outcome::Uncertain, reason),
+            Self::Draining => (Outcome::Unavailable, "the peer is shutting down".into()),
+            Self::Lost => (Outcome::Indeterminate, "the connection was lost".into()),
+            Self::Final(outcome, reason) => (outcome, reason),
+        };
+        sink.fail(id, outcome, format!("{destination}: {reason}"));
+    }
+}
+
+impl From<TransferFailure> for SendFailure {
+    fn from(failure: TransferFailure) -> Self {
+        Self::from_error(failure.error(), failure.stop_reason())
+    }
+}
+
+/// Returns the report code for a message that the route rejected.
+pub(crate) fn rejection_code(outcome: &Outcome) -> u64 {
+    let cause = match outcome {
+        Outcome::Refused(refusal) => refusal.cause(),
+        Outcome::Dropped(cause) => *cause,
+        Outcome::Expired => return EXPIRED,
+        Outcome::Unavailable => return codes::LIMIT_EXCEEDED,
+        _ => return codes::REJECTED,
+    };
+    match cause {
+        DropCause::TooLarge => TOO_LARGE,
+        DropCause::BadName | DropCause::NameTooLong => BAD_NAME,
+        DropCause::HeadersTooLarge => HEADERS_TOO_LARGE,
+        DropCause::QueueFull | DropCause::RateLimited | DropCause::Shutdown => {
+            codes::LIMIT_EXCEEDED
+        }
+        _ => codes::REJECTED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejection_keeps_its_cause_between_gateways() {
+        for outcome in [
+            Outcome::Refused(Refusal::TooLarge),
+            Outcome::Refused(Refusal::BadName),
+            Outcome::Refused(Refusal::Rejected),
+            Outcome::Dropped(DropCause::HeadersTooLarge),
+            Outcome::Expired,
+        ] {
+            let failure = SendFailure::from_code(rejection_code(&outcome));
+            assert!(matches!(failure, SendFailure::Final(received, _) if received == outcome));
+        }
+    }
+
+    #[test]
+    fn full_route_is_unavailable_to_the_sending_gateway() {
+        let code = rejection_code(&Outcome::Refused(Refusal::QueueFull));
+        assert!(matches!(
+            SendFailure::from_code(code),
+            SendFailure::Unavailable(_)
+        ));
+    }
+}

@@ -1,0 +1,201 @@
+//! A round-robin queue of unread transfers at one path, so that a peer that opens transfers and
+//! stalls delays only itself.
+//!
+//! Queued transfers are unread, so their bytes are bounded by the flow-control windows of their
+//! connections.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use weida::ConnectionId;
+use weida_core::PeerIdentity;
+
+/// Maximum number of one peer's transfers that a source reads at once.
+const MAX_READS_PER_PEER: usize = 16;
+/// Maximum number of queued transfers per peer. Further ones are rejected.
+const MAX_QUEUED_PER_PEER: usize = 2048;
+/// Maximum number of queued transfers in total. Further ones are left with their connections.
+const MAX_QUEUED: usize = 16 * MAX_QUEUED_PER_PEER;
+/// Number of tracked peers above which idle ones are removed.
+const PEER_CLEANUP_THRESHOLD: usize = 1024;
+
+/// The key for fair queueing: an authenticated peer across all its connections, or an anonymous
+/// peer's connection.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub(crate) enum SenderKey {
+    Peer(PeerIdentity),
+    Connection(ConnectionId),
+}
+
+impl SenderKey {
+    pub(crate) const fn new(peer: Option<PeerIdentity>, connection: ConnectionId) -> Self {
+        match peer {
+            Some(peer) => Self::Peer(peer),
+            None => Self::Connection(connection),
+        }
+    }
+}
+
+/// A queue that serves its peers round-robin, and limits the concurrent reads of each.
+#[derive(Debug)]
+pub(crate) struct FairQueue<K, T> {
+    peers: HashMap<K, PeerQueue<T>>,
+    /// The peers with queued transfers, in round-robin order.
+    order: VecDeque<K>,
+    queued: usize,
+    max_reads: usize,
+}
+
+#[derive(Debug)]
+struct PeerQueue<T> {
+    /// Cloned by each [`ReadPermit`], so its reference count gives the number of reads.
+    reading: Arc<()>,
+    queued: VecDeque<T>,
+}
+
+/// A guard that is held while a transfer is being read.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct ReadPermit {
+    _reading: Arc<()>,
+}
+
+impl<T> PeerQueue<T> {
+    fn reading(&self) -> usize {
+        Arc::strong_count(&self.reading) - 1
+    }
+}
+
+impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
+    /// Creates a queue for a route with this `capacity`. One peer can read at most half that many
+    /// transfers at once, but always at least one.
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self {
+            peers: HashMap::new(),
+            order: VecDeque::new(),
+            queued: 0,
+            max_reads: (capacity / 2).clamp(1, MAX_READS_PER_PEER),
+        }
+    }
+
+    /// Queues a transfer behind the others of its peer.
+    ///
+    /// # Errors
+    /// Returns the transfer if its peer has too many queued.
+    pub(crate) fn try_push(&mut self, key: K, transfer: T) -> Result<(), T> {
+        let peer = self.peers.get(&key);
+        if peer.is_some_and(|peer| peer.queued.len() >= MAX_QUEUED_PER_PEER) {
+            return Err(transfer);
+        }
+        self.push(key, transfer);
+        Ok(())
+    }
+
+    /// Queues a transfer regardless of the per-peer limit. The caller bounds the total with
+    /// [`is_full`](Self::is_full).
+    pub(crate) fn push(&mut self, key: K, transfer: T) {
+        if self.peers.len() >= PEER_CLEANUP_THRESHOLD && !self.peers.contains_key(&key) {
+            self.peers
+                .retain(|_, peer| peer.reading() > 0 || !peer.queued.is_empty());
+        }
+        let peer = self.peers.entry(key).or_insert_with(|| PeerQueue {
+            reading: Arc::new(()),
+            queued: VecDeque::new(),
+        });
+        if peer.queued.is_empty() {
+            self.order.push_back(key);
+        }
+        peer.queued.push_back(transfer);
+        self.queued += 1;
+    }
+
+    /// Drops the queued transfers for which `keep` returns false.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &T) -> bool) {
+        self.queued = 0;
+        self.order.retain(|key| {
+            self.peers.get_mut(key).is_some_and(|peer| {
+                peer.queued.retain(|transfer| keep(key, transfer));
+                self.queued += peer.queued.len();
+                !peer.queued.is_empty()
+            })
+        });
+    }
+
+    /// Returns the number of queued transfers.
+    pub(crate) const fn len(&self) -> usize {
+        self.queued
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.queued == 0
+    }
+
+    /// Returns whether the total limit is reached.
+    pub(crate) const fn is_full(&self) -> bool {
+        self.queued >= MAX_QUEUED
+    }
+
+    /// Returns the next transfer of the first peer that is below its read limit.
+    pub(crate) fn next(&mut self) -> Option<(ReadPermit, T)> {
+        let index = self.order.iter().position(|peer| self.may_read(peer))?;
+        let key = self.order.remove(index)?;
+        let peer = self.peers.get_mut(&key)?;
+        let transfer = peer.queued.pop_front()?;
+        self.queued -= 1;
+        if !peer.queued.is_empty() {
+            self.order.push_back(key);
+        }
+        let permit = ReadPermit {
+            _reading: Arc::clone(&peer.reading),
+        };
+        Some((permit, transfer))
+    }
+
+    fn may_read(&self, peer: &K) -> bool {
+        let peer = self.peers.get(peer);
+        peer.is_some_and(|peer| peer.reading() < self.max_reads)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stalled peer uses only its share. The others are served round-robin, each in its own
+    /// order.
+    #[test]
+    fn peers_are_served_round_robin() {
+        let mut queue = FairQueue::new(4352);
+        for n in 0..100 {
+            queue.try_push("stalls", n).unwrap();
+        }
+        let stalled: Vec<_> = std::iter::from_fn(|| queue.next()).collect();
+        assert_eq!(stalled.len(), MAX_READS_PER_PEER);
+        for n in 0..3 {
+            queue.try_push("a", n).unwrap();
+            queue.try_push("b", 10 + n).unwrap();
+        }
+        let started: Vec<_> = std::iter::from_fn(|| queue.next().map(|entry| entry.1)).collect();
+        assert_eq!(started, [0, 10, 1, 11, 2, 12]);
+        assert!(queue.next().is_none());
+        drop(stalled);
+        assert_eq!(queue.next().unwrap().1, MAX_READS_PER_PEER);
+    }
+
+    /// Transfers above the per-peer limit are rejected, and idle peers are removed.
+    #[test]
+    fn queue_is_bounded_per_peer() {
+        let mut queue = FairQueue::new(2);
+        let accepted = (0..).take_while(|n| queue.try_push(0, *n).is_ok());
+        assert_eq!(accepted.count(), MAX_QUEUED_PER_PEER);
+        let first = queue.next().unwrap();
+        assert!(queue.next().is_none(), "a peer gets half of the capacity");
+        for peer in 1..5000 {
+            queue.try_push(peer, 0).unwrap();
+            assert!(queue.next().is_some());
+        }
+        assert!(queue.peers.len() <= PEER_CLEANUP_THRESHOLD);
+        drop(first);
+        assert_eq!(queue.next().unwrap().1, 1);
+    }
+}

@@ -1,0 +1,40 @@
+//! The gateway's adapter for weida peers. It runs the weida runtime under the gateway's identity.
+//!
+//! A route's source (`from`) or destination (`to`) is either a path that the gateway serves, or the
+//! URL of a remote peer:
+//!
+//! | Side and pattern | Address | The gateway |
+//! | --- | --- | --- |
+//! | to: publish | path | binds one publisher per path and listener, which routes share |
+//! | to: push, request | URL | connects, and stays connected |
+//! | to: queue, subscriptions | path | stores the messages, and serves them on every listener |
+//! | from: queue | URL | connects, and consumes |
+//! | from: subscribe | URL | connects; routes with the same URL share the connection |
+//! | from: pull, reply | path | binds the path on every weida listener |
+//!
+//! One component serves all weida listeners, sources and sinks, and applies every reload without
+//! restarting. Each listener is a separate namespace with its own ACL.
+
+mod adapter;
+mod client;
+mod config;
+mod errors;
+mod fair_queue;
+mod listener;
+pub mod metrics;
+mod routes;
+mod runtime;
+
+use weida_bridge::adapter::AnyAdapter;
+
+#[doc(hidden)]
+pub use self::adapter::Inspector;
+
+/// The version of the weida wire protocol.
+pub const VERSION: u64 = weida::VERSION;
+
+/// Returns the adapter, for the gateway's registry.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![AnyAdapter::new::<adapter::WeidaAdapter>()]
+}

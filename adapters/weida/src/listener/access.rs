@@ -1,0 +1,218 @@
+//! Connects a weida listener to the admission, bans and client registry that all listeners share,
+//! and hides paths from peers without permission.
+//!
+//! A peer that may neither publish nor subscribe at a path gets UNKNOWN_ENDPOINT there, and a
+//! gateway gets [`NOT_AUTHORIZED`]. The runtime sends that without looking the path up, so the
+//! answer does not depend on the routes.
+//!
+//! Connections are closed with REJECTED, also at a limit. These limits are temporary, and a
+//! subscriber does not reconnect after LIMIT_EXCEEDED.
+
+use std::collections::HashMap;
+use std::future::ready;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
+use weida_bridge::adapter::RouteStats;
+use weida_bridge::auth::{Admission, ClientInfo, Identity, Revocation, Security};
+use weida_bridge::clients::{Activity, Client, ClientLoad, ClientRegistry};
+use weida_bridge::config::Limits;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{BoxFuture, ComponentContext, Principal, SessionRef};
+
+use crate::errors::NOT_AUTHORIZED;
+use crate::listener::acl::ListenerAcl;
+
+/// The access policy of one listener.
+pub(crate) struct ListenerAccess {
+    acl: ListenerAcl,
+    /// The `acl_query_path`, which every peer may use.
+    query_path: Option<String>,
+    admission: Arc<Admission>,
+    security: Arc<Security>,
+    clients: ClientRegistry,
+    /// Signals a change of the ACL to the connections.
+    acl_changed: watch::Sender<()>,
+    /// The counters of the routes that receive at each path.
+    sources: RwLock<HashMap<String, Weak<RouteStats>>>,
+}
+
+impl ListenerAccess {
+    pub(crate) fn new(acl: ListenerAcl, query_path: Option<String>, cx: &ComponentContext) -> Self {
+        Self {
+            acl,
+            query_path,
+            admission: Admission::new(&Limits::default()),
+            security: Arc::clone(cx.security()),
+            clients: cx.client_registry(),
+            acl_changed: watch::Sender::default(),
+            sources: RwLock::default(),
+        }
+    }
+
+    /// Applies `limits` to new connections, and the current ACL to the open ones.
+    pub(crate) fn reload(&self, limits: &Limits) {
+        self.admission.set_limits(limits);
+        self.acl_changed.send_replace(());
+    }
+
+    /// Counts the denied transfers at `path` for the route of `stats`.
+    pub(crate) fn add_source(&self, path: &str, stats: &Arc<RouteStats>) {
+        let mut sources = self.sources.write();
+        sources.retain(|_, stats| stats.strong_count() > 0);
+        sources.insert(path.to_owned(), Arc::downgrade(stats));
+    }
+
+    /// Registers a connection and returns the future that supervises it, or else the reason for
+    /// refusing it.
+    fn admit(&self, connection: &AcceptedConnection) -> Result<BoxFuture<'static, ()>, Refusal> {
+        let address = connection.remote_address();
+        let principal = match connection.peer().and_then(PeerIdentity::key) {
+            Some(key) => Principal::key("peer", &key.to_string()),
+            None => Principal::anonymous(),
+        };
+        let client = ClientInfo {
+            listener: self.acl.listener(),
+            address: Some(address.ip()),
+            client_id: None,
+        };
+        let revoked = connection.clone();
+        let close = move |why: Revocation| revoked.close(codes::REJECTED, why.reason());
+        let identity = Identity::new(principal.clone());
+        let registration = self.security.register(&identity, client, close);
+        let registration = registration.map_err(|why| Refusal {
+            cause: RefusedCause::NotAuthorized,
+            reason: why.reason().to_owned(),
+        })?;
+        let permit = self
+            .admission
+            .admit(client.address)
+            .map_err(|error| Refusal {
+                cause: RefusedCause::Limit,
+                reason: error.to_string(),
+            })?;
+        let listed = self.clients.register(Arc::new(PeerClient {
+            session: SessionRef {
+                adapter: "weida",
+                listener: self.acl.listener().into(),
+                principal: Some(principal),
+                client_id: "".into(),
+                address: Some(address.to_string()),
+            },
+            connection: connection.clone(),
+            activity: Activity::new(Instant::now()),
+            datagrams: AtomicU64::new(0),
+        }));
+
+        let (acl, connection) = (self.acl.clone(), connection.clone());
+        let (mut acl_changed, evicted) = (self.acl_changed.subscribe(), permit.evicted());
+        let authorize = {
+            let connection = connection.clone();
+            move || {
+                let has_permission = acl.has_permission(connection.peer());
+                permit.logged_in(has_permission);
+                connection.set_permitted(has_permission);
+            }
+        };
+        authorize();
+        Ok(Box::pin(async move {
+            let _guards = (registration, listed);
+            let follow_acl = async {
+                while acl_changed.changed().await.is_ok() {
+                    authorize();
+                }
+            };
+            tokio::select! {
+                () = follow_acl => {}
+                () = evicted => {
+                    let reason = "too many connections without a permission";
+                    connection.close(codes::REJECTED, reason);
+                }
+            }
+        }))
+    }
+}
+
+/// The reason for closing a new connection.
+struct Refusal {
+    cause: RefusedCause,
+    reason: String,
+}
+
+impl AccessPolicy for ListenerAccess {
+    fn accept(&self, connection: AcceptedConnection) -> BoxFuture<'static, ()> {
+        self.admit(&connection).unwrap_or_else(|refusal| {
+            connection.close(codes::REJECTED, &refusal.reason);
+            self.acl.count_rejection(RefusedOp::Connect, refusal.cause);
+            Box::pin(ready(()))
+        })
+    }
+
+    fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+        self.acl.is_visible(peer, path) || self.query_path.as_deref() == Some(path)
+    }
+
+    fn denial_code(&self) -> u64 {
+        NOT_AUTHORIZED
+    }
+
+    fn on_denied(&self, denied: &DeniedAccess<'_>) {
+        self.acl.record_hidden_path(denied);
+        if !denied.is_subscription
+            && let Some(stats) = self.sources.read().get(denied.path).and_then(Weak::upgrade)
+        {
+            stats.record_rejection(RefusedCause::NotAuthorized);
+        }
+    }
+}
+
+/// A peer's connection, as the admin API lists it.
+#[derive(Debug)]
+struct PeerClient {
+    session: SessionRef,
+    connection: AcceptedConnection,
+    activity: Activity,
+    /// The number of datagrams received when `activity` was last read.
+    datagrams: AtomicU64,
+}
+
+impl Client for PeerClient {
+    fn session_ref(&self) -> &SessionRef {
+        &self.session
+    }
+
+    fn activity(&self) -> &Activity {
+        // QUIC does not record when the last datagram arrived.
+        let datagrams = self.connection.datagrams_received();
+        if self.datagrams.swap(datagrams, Ordering::Relaxed) != datagrams {
+            self.activity.touch(Instant::now());
+        }
+        &self.activity
+    }
+
+    fn load(&self) -> ClientLoad {
+        ClientLoad {
+            filters: self.connection.subscription_count(),
+            ..ClientLoad::default()
+        }
+    }
+
+    fn subscriptions(&self) -> Vec<String> {
+        let subscriptions = self.connection.subscriptions().into_iter();
+        // The form of an ACL rule. An empty filter matches every topic.
+        let describe = |(path, filter): (String, String)| match filter.is_empty() {
+            true => path,
+            false => format!("{path} topic={filter}"),
+        };
+        subscriptions.map(describe).collect()
+    }
+
+    fn disconnect(&self) {
+        let reason = Revocation::Disconnected.reason();
+        self.connection.close(codes::REJECTED, reason);
+    }
+}

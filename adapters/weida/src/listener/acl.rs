@@ -1,0 +1,404 @@
+//! The ACL of a weida listener.
+//!
+//! A decision depends only on the peer's authenticated key and on the path. Topics play no part.
+//!
+//! | Denied operation | Result for the peer |
+//! | --- | --- |
+//! | subscription | no error: the subscription is recorded, but its messages are dropped and counted |
+//! | push | the stream is stopped with the code REJECTED |
+//! | request | an ERROR frame with the code REJECTED |
+//!
+//! A path at which the peer may do nothing is [hidden](crate::listener::access) instead.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tracing::info;
+use weida::{IncomingTransfer, SubscriptionRequest};
+use weida_bridge::acl::{AclClient, AclRule, Coverage, Pattern, Permissions};
+use weida_bridge::auth::Identity;
+use weida_bridge::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
+use weida_bridge::{Rejection, RouteTable, Untrusted};
+use weida_core::{Fingerprint, PeerIdentity};
+
+/// The ACL of one listener. Clones share the rules, which a reload replaces.
+#[derive(Clone)]
+pub(crate) struct ListenerAcl(Arc<AclState>);
+
+struct AclState {
+    listener: Arc<str>,
+    rules: ArcSwap<PeerPermissions>,
+    /// Counters of rejections, indexed by operation and then by cause.
+    rejections: Vec<Vec<Counter>>,
+    route_table: Arc<dyn RouteTable>,
+}
+
+/// A whole path, or `*` for all paths.
+#[derive(Clone, PartialEq)]
+struct PathPattern(Box<str>);
+
+impl Pattern for PathPattern {
+    type Name<'a> = &'a str;
+    type Subscription<'a> = &'a str;
+    type Error = NotAPath;
+
+    /// Patterns of other protocols match no path, and must not count as a permission.
+    fn parse(text: &str) -> Result<Self, NotAPath> {
+        let is_path = text == "*" || weida_core::validate_endpoint_path(text).is_ok();
+        is_path.then(|| Self(text.into())).ok_or(NotAPath)
+    }
+
+    fn is_literal(value: &str, _before: &str, _after: &str) -> bool {
+        !value.contains(['/', '*'])
+    }
+
+    fn widen(_text: &str) -> String {
+        "*".to_owned()
+    }
+
+    fn matches(&self, path: &str) -> bool {
+        &*self.0 == "*" || &*self.0 == path
+    }
+
+    fn covers(&self, path: &str) -> Coverage {
+        match self.matches(path) {
+            true => Coverage::All,
+            false => Coverage::None,
+        }
+    }
+}
+
+/// The error for a text that is not a [`PathPattern`].
+struct NotAPath;
+
+/// The permissions of all peers. They are resolved in advance, so that a check does not have to
+/// format a key.
+#[derive(Default, PartialEq)]
+struct PeerPermissions {
+    anonymous: Permissions<PathPattern>,
+    /// The keys that a rule names.
+    named_keys: HashMap<Fingerprint, Permissions<PathPattern>>,
+    other_keys: Permissions<PathPattern>,
+}
+
+impl PeerPermissions {
+    fn new(rules: &[AclRule], listener: &str) -> Self {
+        let resolve = |identity: Identity| {
+            let client = AclClient {
+                listener,
+                tenant: None,
+                identity: &identity,
+                client_id: None,
+            };
+            Permissions::from_rules(rules, &client)
+        };
+        let peer = |key: &str| resolve(Identity::new(weida_bridge::Principal::key("peer", key)));
+        let principals = rules.iter().flat_map(|rule| &rule.principals);
+        let keys = principals.filter_map(|principal| principal.parts().0.strip_prefix("peer:"));
+        Self {
+            anonymous: resolve(Identity::anonymous()),
+            named_keys: (keys.filter_map(|key| Some((key.parse().ok()?, peer(key))))).collect(),
+            // Only `peer:*` matches the empty key.
+            other_keys: peer(""),
+        }
+    }
+
+    fn get(&self, principal: Principal) -> Option<&Permissions<PathPattern>> {
+        match principal {
+            Principal::Anonymous => Some(&self.anonymous),
+            Principal::Key(key) => Some(self.named_keys.get(&key).unwrap_or(&self.other_keys)),
+            Principal::Local => None,
+        }
+    }
+}
+
+impl ListenerAcl {
+    /// Creates an ACL that denies everything. `metrics` must have the `listener` label.
+    pub(crate) fn new(
+        listener: &Arc<str>,
+        metrics: &MetricsScope,
+        route_table: Arc<dyn RouteTable>,
+    ) -> Self {
+        let counters = |op: &RefusedOp| {
+            let counter = |cause: &RefusedCause| {
+                let labels = [("op", op.as_str()), ("cause", cause.as_str())];
+                metrics.with_labels(&labels).counter(&LISTENER_REFUSED)
+            };
+            RefusedCause::ALL.iter().map(counter).collect()
+        };
+        Self(Arc::new(AclState {
+            listener: Arc::clone(listener),
+            rules: ArcSwap::default(),
+            rejections: RefusedOp::ALL.iter().map(counters).collect(),
+            route_table,
+        }))
+    }
+
+    pub(crate) fn listener(&self) -> &str {
+        &self.0.listener
+    }
+
+    /// Replaces the rules with those of `rules` that apply to this listener. Returns whether they
+    /// changed.
+    pub(crate) fn set_rules(&self, rules: &[AclRule]) -> bool {
+        let rules = Arc::new(PeerPermissions::new(rules, self.listener()));
+        self.0.rules.swap(Arc::clone(&rules)) != rules
+    }
+
+    /// Counts a rejected operation.
+    pub(crate) fn count_rejection(&self, op: RefusedOp, cause: RefusedCause) {
+        self.0.rejections[op as usize][cause as usize].inc();
+    }
+
+    /// Returns whether a subscriber may receive messages. A denial is logged and counted.
+    pub(crate) fn may_subscribe(&self, request: &SubscriptionRequest<'_>) -> bool {
+        self.may_consume(request.peer, request.path, request.filter)
+    }
+
+    /// Like [`may_subscribe`](Self::may_subscribe), for a consumer of a queue.
+    pub(crate) fn may_consume(
+        &self,
+        peer: Option<&PeerIdentity>,
+        path: &str,
+        filter: &str,
+    ) -> bool {
+        let principal = Principal::of(peer);
+        let allowed = self.allows(RefusedOp::Subscribe, principal, path);
+        if !allowed {
+            self.record_denial(RefusedOp::Subscribe, principal, None, path);
+            info!(
+                code = "GRT001",
+                listener = self.listener(),
+                op = RefusedOp::Subscribe.as_str(),
+                path,
+                filter = ?Untrusted(filter),
+                peer = %principal,
+                "access denied: no matching ACL rule"
+            );
+        }
+        allowed
+    }
+
+    /// Returns whether `peer` could subscribe at `path`, without recording a denial.
+    pub(crate) fn is_subscribe_allowed(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+        self.allows(RefusedOp::Subscribe, Principal::of(peer), path)
+    }
+
+    /// Returns whether the sender may push or request at `path`. A denial is logged and counted.
+    pub(crate) fn may_publish(&self, transfer: &IncomingTransfer, path: &str) -> bool {
+        let meta = transfer.meta();
+        let principal = Principal::of(meta.peer.as_ref());
+        let allowed = self.allows(RefusedOp::Publish, principal, path);
+        if !allowed {
+            let address = transfer.remote_address().map(|address| address.to_string());
+            self.record_denial(RefusedOp::Publish, principal, address, path);
+            info!(
+                code = "GRT001",
+                listener = self.listener(),
+                op = RefusedOp::Publish.as_str(),
+                path,
+                topic = meta.topic.as_deref().map(Untrusted).map(tracing::field::debug),
+                peer = %principal,
+                addr = transfer.remote_address().map(tracing::field::display),
+                "access denied: no matching ACL rule"
+            );
+        }
+        allowed
+    }
+
+    fn allows(&self, op: RefusedOp, principal: Principal, path: &str) -> bool {
+        let rules = self.0.rules.load();
+        rules.get(principal).is_some_and(|permissions| match op {
+            RefusedOp::Connect => true,
+            RefusedOp::Publish => permissions.publish.allows(path),
+            RefusedOp::Subscribe => permissions.subscribe.allows(path),
+        })
+    }
+
+    /// Returns whether `peer` may publish or subscribe anywhere.
+    pub(crate) fn has_permission(&self, peer: Option<&PeerIdentity>) -> bool {
+        let rules = self.0.rules.load();
+        (rules.get(Principal::of(peer))).is_some_and(|permissions| !permissions.is_empty())
+    }
+
+    /// Returns whether `peer` may publish or subscribe at `path`.
+    pub(crate) fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+        let ops = [RefusedOp::Publish, RefusedOp::Subscribe];
+        ops.into_iter()
+            .any(|op| self.allows(op, Principal::of(peer), path))
+    }
+
+    /// Logs and counts an operation at a path that is not visible to the peer.
+    pub(crate) fn record_hidden_path(&self, denied: &weida::DeniedAccess<'_>) {
+        let op = match denied.is_subscription {
+            true => RefusedOp::Subscribe,
+            false => RefusedOp::Publish,
+        };
+        let principal = Principal::of(denied.peer);
+        self.record_denial(op, principal, Some(denied.address.to_string()), denied.path);
+        info!(
+            code = "GRT001",
+            listener = self.listener(),
+            op = op.as_str(),
+            path = ?Untrusted(denied.path),
+            peer = %principal,
+            addr = %denied.address,
+            "access denied: no matching ACL rule"
+        );
+    }
+
+    fn record_denial(
+        &self,
+        op: RefusedOp,
+        principal: Principal,
+        address: Option<String>,
+        path: &str,
+    ) {
+        let cause = RefusedCause::NotAuthorized;
+        self.count_rejection(op, cause);
+        self.0.route_table.record_rejection(&Rejection {
+            principal: Some(principal.to_string()),
+            address,
+            name: Some(path.to_owned()),
+            ..Rejection::new(self.listener(), op, cause.as_str())
+        });
+    }
+}
+
+/// The authenticated identity of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Principal {
+    Anonymous,
+    Key(Fingerprint),
+    /// A local process, identified by the kernel. No ACL rule can match it.
+    Local,
+}
+
+impl Principal {
+    pub(crate) fn of(peer: Option<&PeerIdentity>) -> Self {
+        peer.map_or(Self::Anonymous, |peer| {
+            peer.key().map_or(Self::Local, Self::Key)
+        })
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anonymous => f.write_str("anonymous"),
+            Self::Key(key) => key.fmt(f),
+            Self::Local => f.write_str("local principal"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::MemoryRouteTable;
+    use weida_bridge::config::Diagnostics;
+    use weida_bridge::config::testing::section;
+
+    use super::*;
+
+    fn key(number: u8) -> Principal {
+        Principal::Key(Fingerprint::of_spki(&[number]))
+    }
+
+    /// Returns the ACL of a listener named "own". Each rule is given as a principal and the rule's
+    /// other keys, as TOML.
+    fn acl(rules: &[(&str, &str)]) -> ListenerAcl {
+        let parse = |(principal, keys): &(&str, &str)| {
+            let text = format!("principals = [\"{principal}\"]\n{keys}");
+            section(&text).parse(&mut Diagnostics::default()).unwrap()
+        };
+        let route_table = Arc::new(MemoryRouteTable::default());
+        let acl = ListenerAcl::new(&"own".into(), &MetricsScope::default(), route_table);
+        acl.set_rules(&rules.iter().map(parse).collect::<Vec<_>>());
+        acl
+    }
+
+    impl ListenerAcl {
+        fn can_publish(&self, principal: Principal, path: &str) -> bool {
+            self.allows(RefusedOp::Publish, principal, path)
+        }
+
+        fn can_subscribe(&self, principal: Principal, path: &str) -> bool {
+            self.allows(RefusedOp::Subscribe, principal, path)
+        }
+    }
+
+    #[test]
+    fn everything_is_denied_by_default() {
+        let acl = acl(&[]);
+        assert!(!acl.can_subscribe(key(1), "/a") && !acl.can_publish(key(1), "/a"));
+        assert!(!acl.can_publish(Principal::Anonymous, "/a"));
+    }
+
+    #[test]
+    fn access_depends_on_key_and_path() {
+        let peer = format!("peer:{}", key(1));
+        let acl = acl(&[(&peer, "publish = ['/in']\nsubscribe = ['/out']")]);
+        assert!(acl.can_publish(key(1), "/in") && acl.can_subscribe(key(1), "/out"));
+        assert!(!acl.can_publish(key(1), "/out") && !acl.can_publish(key(2), "/in"));
+        assert!(!acl.can_publish(Principal::Anonymous, "/in"));
+    }
+
+    #[test]
+    fn paths_are_compared_whole() {
+        let acl = acl(&[("peer:*", "publish = ['/in', '/a/*']\nsubscribe = ['/out']")]);
+        assert!(acl.can_publish(key(1), "/in") && acl.can_publish(key(1), "/a/*"));
+        for other in ["/in/", "/in/x", "/IN", "/i", "/a/b", "/a/", "/%69n"] {
+            assert!(!acl.can_publish(key(1), other), "{other}");
+        }
+        for other in ["/out/#", "/out.a", "/outer"] {
+            assert!(!acl.can_subscribe(key(1), other), "{other}");
+        }
+    }
+
+    #[test]
+    fn anonymous_peers_keys_and_local_principals_are_distinct() {
+        let principals = [key(1), Principal::Anonymous, Principal::Local];
+        for (pattern, expected) in [
+            ("peer:*", [true, false, false]),
+            ("anonymous", [false, true, false]),
+        ] {
+            let acl = acl(&[(pattern, "publish = ['*']")]);
+            assert_eq!(
+                principals.map(|principal| acl.can_publish(principal, "/a")),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn deny_lists_take_precedence() {
+        let keys = "publish = ['*']\nsubscribe = ['*']\ndeny_publish = ['/admin']\ndeny_subscribe \
+            = ['/secret']";
+        let acl = acl(&[("peer:*", keys)]);
+        assert!(acl.can_publish(key(1), "/in") && !acl.can_publish(key(1), "/admin"));
+        assert!(acl.can_subscribe(key(1), "/admin") && !acl.can_subscribe(key(1), "/secret"));
+    }
+
+    #[test]
+    fn rules_of_the_listener_add_up_and_deny_wins() {
+        let acl = acl(&[
+            ("peer:*", "listener = 'other'\npublish = ['/other']"),
+            (
+                &format!("peer:{}", key(1)),
+                "publish = ['/own']\ndeny_publish = ['/b']",
+            ),
+            ("peer:*", "listener = 'own'\npublish = ['/in', '/b']"),
+        ]);
+        assert!(acl.can_publish(key(2), "/in") && !acl.can_publish(key(2), "/other"));
+        assert!(acl.can_publish(key(1), "/in") && acl.can_publish(key(1), "/own"));
+        assert!(!acl.can_publish(key(1), "/b") && !acl.can_publish(key(2), "/own"));
+    }
+
+    #[test]
+    fn deny_pattern_with_a_variable_denies_every_path() {
+        let acl = acl(&[("peer:*", "publish = ['*']\ndeny_publish = ['/{user}']")]);
+        assert!(!acl.can_publish(key(1), "/in"));
+    }
+}

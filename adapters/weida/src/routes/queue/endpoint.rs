@@ -1,0 +1,392 @@
+//! Serves a queue's path, and those of its subscriptions, on one listener.
+//!
+//! The task never waits for a peer, so a producer or consumer that stalls delays only itself.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, unfold};
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use weida::{
+    Acceptor, Consumer, ConsumerId, CreditGrant, ErrorCode, Incoming, IncomingRequest, codes,
+};
+use weida_bridge::BoxFuture;
+use weida_bridge::adapter::DeliveryReports;
+
+use super::consumer::ConsumerTask;
+use super::producers::Producers;
+use super::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
+use super::{Queue, QueueLease, registration};
+use crate::fair_queue::{FairQueue, SenderKey};
+use crate::listener::Listener;
+use crate::routes::route::WeidaRoute;
+
+/// Maximum number of events that are handled before the reads and confirmations get a turn.
+const BATCH: usize = 128;
+/// Maximum number of filters with which one connection consumes one queue. Others get no messages.
+const MAX_FILTERS: usize = 16;
+/// Maximum number of grants that have overtaken their SUBSCRIBE, and how long they are kept.
+const MAX_EARLY_GRANTS: usize = 4096;
+const EARLY_GRANT_LIFETIME: Duration = Duration::from_secs(2);
+/// Interval between the periodic checks.
+const TICK: Duration = Duration::from_secs(1);
+/// How long a stopping endpoint waits for the reports of the messages that it has sent.
+const STOP_GRACE: Duration = Duration::from_millis(100);
+
+/// The settings of an endpoint that a reload can change.
+#[derive(Clone)]
+pub(super) struct EndpointConfig {
+    pub(super) listener: Listener,
+    /// The route that counts and dead-letters the messages that cannot be read.
+    pub(super) route: Arc<WeidaRoute>,
+    /// The route whose source is the queue's own path. Producers' messages pass through it.
+    pub(super) inlet: Option<Arc<WeidaRoute>>,
+    pub(super) max_message_bytes: usize,
+    /// Cancelled when the gateway accepts no more messages.
+    pub(super) stop_sources: CancellationToken,
+}
+
+/// One SUBSCRIBE of a peer.
+struct Subscriber {
+    consumer: Consumer,
+    limit: u64,
+    /// `None` while the peer may not consume. It is not told, and gets no messages.
+    key: Option<ConsumerKey>,
+}
+
+struct Endpoint {
+    queue: Arc<Queue>,
+    listener: Listener,
+    /// The events of all bound paths, each with its group. `None` is the registration path.
+    events: SelectAll<BoxStream<'static, (Option<GroupId>, Incoming)>>,
+    /// The paths with consumers. Dropping the guard ends the events of a path.
+    paths: BTreeMap<GroupId, (Arc<Acceptor>, DropGuard)>,
+    subscribers: HashMap<(GroupId, ConsumerId), Vec<Subscriber>>,
+    early_grants: HashMap<(GroupId, ConsumerId, String), (u64, Instant)>,
+    consumers: JoinSet<ConsumerKey>,
+    /// The consumer of each task. One that has unsubscribed stays while it holds messages.
+    attached: HashMap<ConsumerKey, Consumer>,
+    unanswered: FairQueue<SenderKey, IncomingRequest>,
+    registrations: FuturesUnordered<BoxFuture<'static, ()>>,
+    hasher: RandomState,
+}
+
+/// Serves `acceptor` until `stop` is cancelled or the sender of `configs` is dropped.
+pub(super) async fn run(
+    lease: Arc<QueueLease>,
+    acceptor: Arc<Acceptor>,
+    mut configs: watch::Receiver<EndpointConfig>,
+    stop: CancellationToken,
+) {
+    let (queue, config) = (&lease.queue, configs.borrow_and_update().clone());
+    let mut endpoint = Endpoint::new(Arc::clone(queue), config.listener.clone(), acceptor);
+    let reports = DeliveryReports::default();
+    let mut producers = Producers::new(queue, config, &reports);
+    let (mut room, mut subscriptions) = (queue.room.subscribe(), queue.subscriptions.subscribe());
+    subscriptions.mark_changed();
+    let mut tick = interval(TICK);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut stopped = std::pin::pin!(stop.cancelled());
+    let mut is_loaded = false;
+    loop {
+        producers.start_reads();
+        endpoint.start_registrations();
+        tokio::select! {
+            biased;
+            () = &mut stopped => break,
+            changed = configs.changed() => {
+                if changed.is_err() {
+                    break;
+                }
+                let config = configs.borrow_and_update().clone();
+                endpoint.reauthorize(config.listener.clone());
+                producers.configure(config);
+            }
+            Ok(()) = subscriptions.changed(), if queue.has_subscriptions => {
+                endpoint.bind_subscriptions();
+            }
+            () = queue.loaded.cancelled(), if !is_loaded => is_loaded = true,
+            now = tick.tick() => {
+                endpoint.forget_stale(now);
+                producers.refuse_waiting();
+            }
+            Ok(()) = room.changed() => {}
+            Some(()) = endpoint.registrations.next() => {}
+            Some(ended) = endpoint.consumers.join_next() => match ended {
+                Ok(key) => drop(endpoint.attached.remove(&key)),
+                Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                Err(_) => {}
+            },
+            () = producers.advance() => {}
+            Some(first) = endpoint.events.next(), if is_loaded => {
+                endpoint.handle(first, &mut producers);
+                for _ in 1..BATCH {
+                    let Some(Some(event)) = endpoint.events.next().now_or_never() else { break };
+                    endpoint.handle(event, &mut producers);
+                }
+            }
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+    endpoint.stop().await;
+}
+
+impl Endpoint {
+    fn new(queue: Arc<Queue>, listener: Listener, acceptor: Arc<Acceptor>) -> Self {
+        let mut endpoint = Self {
+            queue,
+            listener,
+            events: SelectAll::new(),
+            paths: BTreeMap::new(),
+            subscribers: HashMap::new(),
+            early_grants: HashMap::new(),
+            consumers: JoinSet::new(),
+            attached: HashMap::new(),
+            unanswered: FairQueue::new(usize::MAX),
+            registrations: FuturesUnordered::new(),
+            hasher: RandomState::new(),
+        };
+        let group = (!endpoint.queue.has_subscriptions).then_some(SHARED_GROUP);
+        endpoint.listen(group, acceptor);
+        endpoint
+    }
+
+    fn listen(&mut self, group: Option<GroupId>, acceptor: Arc<Acceptor>) {
+        let unbound = CancellationToken::new();
+        if let Some(id) = group {
+            let guard = unbound.clone().drop_guard();
+            self.paths.insert(id, (Arc::clone(&acceptor), guard));
+        }
+        let events = unfold(acceptor, move |acceptor| async move {
+            let event = acceptor.accept().await.ok()?;
+            Some(((group, event), acceptor))
+        });
+        let events = events.take_until(unbound.cancelled_owned());
+        self.events.push(events.boxed());
+    }
+
+    /// Binds the paths of new subscriptions, and releases those of deleted ones.
+    fn bind_subscriptions(&mut self) {
+        let ids = self.queue.state.lock().group_ids();
+        let exists = |id: &GroupId| ids.binary_search(id).is_ok();
+        self.paths.retain(|id, _| exists(id));
+        self.subscribers.retain(|(id, _), _| exists(id));
+        for &id in &ids {
+            if !self.paths.contains_key(&id)
+                && let Some(acceptor) = self.listener.acceptor(&subscription_path(id))
+            {
+                self.listen(Some(id), acceptor);
+            }
+        }
+    }
+
+    fn handle(&mut self, event: (Option<GroupId>, Incoming), producers: &mut Producers<'_>) {
+        match event {
+            (Some(SHARED_GROUP), Incoming::Stream(transfer)) => producers.accept(transfer, None),
+            (Some(SHARED_GROUP), Incoming::Exchange(mut request)) => {
+                producers.accept(request.take_body(), Some(request));
+            }
+            (None, Incoming::Exchange(request)) => self.queue_registration(request),
+            (Some(_), Incoming::Exchange(request)) => refuse(request, ErrorCode::Unsupported),
+            (Some(id), Incoming::Subscribed(consumer)) => self.subscribe(id, consumer),
+            (Some(id), Incoming::Credit(grant)) => self.grant(id, grant),
+            (Some(group), Incoming::Unsubscribed { id, filter }) => {
+                self.unsubscribe((group, id), filter.as_deref());
+            }
+            // Dropping a stream or a flow stops it.
+            _ => {}
+        }
+    }
+
+    fn queue_registration(&mut self, request: IncomingRequest) {
+        let (meta, acl) = (request.meta(), self.listener.acl());
+        let filter = meta.topic.as_deref().unwrap_or_default();
+        if !acl.may_consume(meta.peer.as_ref(), &self.queue.path, filter)
+            || self.unanswered.is_full()
+        {
+            return refuse(request, ErrorCode::Rejected);
+        }
+        let sender = SenderKey::new(meta.peer, request.connection());
+        if let Err(request) = self.unanswered.try_push(sender, request) {
+            refuse(request, ErrorCode::Rejected);
+        }
+    }
+
+    fn start_registrations(&mut self) {
+        while let Some((permit, request)) = self.unanswered.next() {
+            let served = registration::serve(Arc::clone(&self.queue), request);
+            self.registrations
+                .push(served.map(|()| drop(permit)).boxed());
+        }
+    }
+
+    fn subscribe(&mut self, group: GroupId, consumer: Consumer) {
+        let (id, filter) = (consumer.id(), consumer.filter());
+        let known = self
+            .subscribers
+            .get(&(group, id))
+            .map_or(&[][..], Vec::as_slice);
+        if known.len() >= MAX_FILTERS || known.iter().any(|old| old.consumer.filter() == filter) {
+            return;
+        }
+        let early = self.early_grants.remove(&(group, id, filter.to_owned()));
+        let (acl, peer) = (self.listener.acl(), consumer.peer());
+        let is_allowed = acl.may_consume(peer.as_ref(), &self.queue.path, filter);
+        let mut subscriber = Subscriber {
+            consumer,
+            limit: early.map_or(0, |(limit, _)| limit),
+            key: None,
+        };
+        if is_allowed {
+            self.attach(group, &mut subscriber);
+        }
+        let known = self.subscribers.entry((group, id)).or_default();
+        known.push(subscriber);
+    }
+
+    /// Starts delivering to an authorized subscriber, unless another key owns the subscription.
+    fn attach(&mut self, group: GroupId, subscriber: &mut Subscriber) {
+        let (consumer, wake) = (subscriber.consumer.clone(), Arc::new(Notify::new()));
+        let (peer, is_shared) = (
+            consumer.peer().and_then(|peer| peer.key()),
+            group == SHARED_GROUP,
+        );
+        let attachment = Attachment {
+            group,
+            connection: self.hasher.hash_one(consumer.id()),
+            // The filter of a durable subscription is the one that it was registered with.
+            filter: if is_shared { consumer.filter() } else { "" }.to_owned(),
+            exclusive: peer.filter(|_| !is_shared || consumer.has_capability()),
+            wake: Arc::clone(&wake),
+        };
+        subscriber.key = self.queue.update(|state, now| {
+            if !is_shared && state.owner(group) != peer {
+                return None;
+            }
+            let key = state.attach(attachment, now)?;
+            state.grant(key, subscriber.limit);
+            Some(key)
+        });
+        if let Some(key) = subscriber.key {
+            self.attached.insert(key, consumer.clone());
+            let task = ConsumerTask {
+                queue: Arc::clone(&self.queue),
+                consumer,
+                key,
+                wake,
+            };
+            self.consumers.spawn(task.run().map(move |()| key));
+        }
+    }
+
+    fn grant(&mut self, group: GroupId, grant: CreditGrant) {
+        let mut known = self
+            .subscribers
+            .get_mut(&(group, grant.id))
+            .into_iter()
+            .flatten();
+        if let Some(subscriber) = known.find(|known| known.consumer.filter() == grant.filter) {
+            subscriber.limit = subscriber.limit.max(grant.limit);
+            if let Some(key) = subscriber.key {
+                self.queue.update(|state, _| state.grant(key, grant.limit));
+            }
+            return;
+        }
+        // The SUBSCRIBE is still on its way, or it arrived before the path was bound.
+        let acceptor = self.paths.get(&group).map(|(acceptor, _)| acceptor);
+        let consumer = acceptor.and_then(|acceptor| acceptor.consumer(grant.id, &grant.filter));
+        if consumer.is_some() || self.early_grants.len() < MAX_EARLY_GRANTS {
+            let early = self.early_grants.entry((group, grant.id, grant.filter));
+            let (limit, _) = early.or_insert_with(|| (0, Instant::now()));
+            *limit = grant.limit.max(*limit);
+        }
+        if let Some(consumer) = consumer {
+            self.subscribe(group, consumer);
+        }
+    }
+
+    /// Ends a connection's subscription with `filter`, or all its subscriptions to the group.
+    fn unsubscribe(&mut self, id: (GroupId, ConsumerId), filter: Option<&str>) {
+        let Entry::Occupied(mut known) = self.subscribers.entry(id) else {
+            return;
+        };
+        let ends =
+            |old: &mut Subscriber| filter.is_none_or(|filter| old.consumer.filter() == filter);
+        for key in known
+            .get_mut()
+            .extract_if(.., ends)
+            .filter_map(|old| old.key)
+        {
+            self.queue.update(|state, _| state.unsubscribe(key));
+        }
+        if known.get().is_empty() {
+            known.remove();
+        }
+    }
+
+    fn forget_stale(&mut self, now: Instant) {
+        let is_fresh = |since: &Instant| now < *since + EARLY_GRANT_LIFETIME;
+        self.early_grants.retain(|_, (_, since)| is_fresh(since));
+        // The end of a connection can overtake its SUBSCRIBE.
+        let is_lost =
+            |known: &[Subscriber]| known.iter().any(|old| old.consumer.is_connection_lost());
+        let lost = self.subscribers.iter().filter(|(_, known)| is_lost(known));
+        for id in Vec::from_iter(lost.map(|(id, _)| *id)) {
+            self.unsubscribe(id, None);
+        }
+    }
+
+    fn is_allowed(&self, consumer: &Consumer) -> bool {
+        let acl = self.listener.acl();
+        acl.is_subscribe_allowed(consumer.peer().as_ref(), &self.queue.path)
+    }
+
+    /// Applies the listener's current ACL to all subscribers.
+    fn reauthorize(&mut self, listener: Listener) {
+        self.listener = listener;
+        for consumer in self.attached.values() {
+            // Only closing the connection takes back the messages that it holds.
+            if !self.is_allowed(consumer) {
+                consumer.close(codes::REJECTED, "access revoked");
+            }
+        }
+        let mut all = std::mem::take(&mut self.subscribers);
+        for ((group, _), subscribers) in &mut all {
+            for subscriber in subscribers {
+                if subscriber.key.is_none() && self.is_allowed(&subscriber.consumer) {
+                    self.attach(*group, subscriber);
+                }
+            }
+        }
+        self.subscribers = all;
+    }
+
+    /// Disconnects the consumers, so that they subscribe again with new credit.
+    async fn stop(mut self) {
+        let subscribers = self.subscribers.values().flatten();
+        let attached = subscribers.filter(|subscriber| subscriber.key.is_some());
+        let consumers = Vec::from_iter(attached.map(|subscriber| subscriber.consumer.clone()));
+        for id in Vec::from_iter(self.subscribers.keys().copied()) {
+            self.unsubscribe(id, None);
+        }
+        let settled = async { while self.consumers.join_next().await.is_some() {} };
+        let _: Result<(), _> = timeout(STOP_GRACE, settled).await;
+        self.consumers.shutdown().await;
+        for consumer in consumers {
+            consumer.close(codes::SHUTDOWN, "the queue is no longer served");
+        }
+    }
+}
+
+fn refuse(request: IncomingRequest, code: ErrorCode) {
+    // Refusing never waits.
+    let _: Option<()> = request.refuse(code).now_or_never();
+}

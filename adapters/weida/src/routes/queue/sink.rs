@@ -1,0 +1,146 @@
+//! Adds a route's messages to a queue.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{
+    Delivery, DeliveryId, Envelope, Level, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
+};
+
+use super::state::OfferError;
+use super::{Queue, QueueLease, Uncommitted};
+use crate::errors::SendFailure;
+use crate::routes::route::WeidaRoute;
+use crate::routes::topic::destination_topic;
+
+/// Maximum number of deliveries that the sink takes from its route at once.
+const BATCH: usize = 256;
+/// The header that marks a dead letter with the path of its queue. Senders cannot set it.
+pub(super) const QUEUE_HEADER: &str = "gateway.queue";
+
+pub(super) struct QueueSink {
+    pub(super) lease: Arc<QueueLease>,
+    pub(super) route: Arc<WeidaRoute>,
+    pub(super) sink: SinkHandle,
+}
+
+impl QueueSink {
+    /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        let queue = Arc::clone(&self.lease.queue);
+        let stored = match queue.level() {
+            Level::Stored => Outcome::Stored,
+            _ => Outcome::Accepted,
+        };
+        let mut room = queue.room.subscribe();
+        let (mut batch, mut uncommitted) = (Vec::new(), Uncommitted::new());
+        let mut is_closed = false;
+        while !is_closed || !uncommitted.0.is_empty() {
+            let is_loaded = queue.loaded.is_cancelled();
+            let max = if is_loaded { BATCH } else { 0 };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = queue.loaded.cancelled(), if !is_loaded => {}
+                () = uncommitted.ready() => {
+                    let mut failed = Vec::new();
+                    let ended = std::iter::from_fn(|| uncommitted.pop());
+                    self.sink.complete(ended.filter_map(|(id, is_stored)| {
+                        failed.extend((!is_stored).then_some(id));
+                        is_stored.then(|| (id, stored.clone()))
+                    }));
+                    for id in failed {
+                        self.refuse(&queue, id, OfferError::StoreFull);
+                    }
+                }
+                Ok(()) = room.changed() => self.sink.retry_now(),
+                taken = self.sink.recv_many(&mut batch, max), if !is_closed => {
+                    is_closed = taken.is_none();
+                    self.offer(&queue, batch.drain(..), &mut uncommitted);
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+        }
+    }
+
+    fn offer(
+        &self,
+        queue: &Queue,
+        batch: impl Iterator<Item = Delivery>,
+        uncommitted: &mut Uncommitted<DeliveryId>,
+    ) {
+        // Keys with a refused message, which later messages must not overtake.
+        let mut blocked: Vec<(u64, OfferError)> = Vec::new();
+        let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
+        for delivery in batch {
+            if let Some((_, error)) = blocked.iter().find(|(key, _)| *key == delivery.key) {
+                self.refuse(queue, delivery.id, *error);
+                continue;
+            }
+            let envelope = match self.convert(queue, &delivery.envelope) {
+                Ok(envelope) => envelope,
+                Err(failure) => {
+                    failure.complete(&self.sink, delivery.id, &queue.path);
+                    continue;
+                }
+            };
+            match queue.offer(envelope, false) {
+                Ok(commit) => uncommitted.0.push_back((commit, delivery.id)),
+                Err(error) => {
+                    if error != OfferError::NoSubscription || retries_unroutable {
+                        blocked.push((delivery.key, error));
+                    }
+                    self.refuse(queue, delivery.id, error);
+                }
+            }
+        }
+    }
+
+    /// Returns the message as the queue stores it: with its destination topic.
+    fn convert(
+        &self,
+        queue: &Queue,
+        envelope: &Arc<Envelope>,
+    ) -> Result<Arc<Envelope>, SendFailure> {
+        // A replayed dead letter of this queue already has that topic.
+        let origin = envelope.headers.get(QUEUE_HEADER);
+        let topic = match origin == Some(&queue.path) {
+            true => envelope.topic.as_str().to_owned(),
+            false => destination_topic(self.route.spec(), envelope)?,
+        };
+        let is_unchanged = envelope.topic.syntax() == &WEIDA
+            && envelope.topic.as_str() == topic
+            && origin.is_none()
+            && envelope.original.parts().is_none()
+            && envelope.dead_letter.is_none();
+        if is_unchanged {
+            return Ok(Arc::clone(envelope));
+        }
+        let mut envelope = Envelope::clone(envelope);
+        envelope.topic = Topic::new(&WEIDA, topic);
+        envelope.original = Original::Unavailable;
+        if origin.is_some() {
+            envelope.headers.retain(|name, _| name != QUEUE_HEADER);
+        }
+        // The store does not keep these details of a forwarded dead letter, except as headers.
+        if let Some(info) = envelope.dead_letter.take() {
+            for (name, value) in info.headers("gateway.") {
+                // At the size limit, the message's own headers take precedence.
+                let _: Result<(), _> = envelope.headers.push(name, value);
+            }
+        }
+        Ok(Arc::new(envelope))
+    }
+
+    fn refuse(&self, queue: &Queue, id: DeliveryId, error: OfferError) {
+        let (copies, dropped) = (0, 0);
+        let outcome = match error {
+            OfferError::Full => Outcome::Refused(Refusal::QueueFull),
+            OfferError::StoreFull => Outcome::Unavailable,
+            OfferError::NoSubscription => Outcome::Published { copies, dropped },
+        };
+        self.sink
+            .fail(id, outcome, format!("{}: {error}", queue.path));
+    }
+}

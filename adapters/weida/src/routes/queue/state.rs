@@ -1,0 +1,357 @@
+//! The state of a queue, without I/O: which messages it has, and which group and consumer holds
+//! each of them.
+//!
+//! ```text
+//!           offer          commit          dispatch             settle
+//! (message) ────▶ pending ───────▶ waiting ────────▶ unsettled ───────▶ (removed once no
+//!                                     ▲                  │               group holds it)
+//!                                     └──── requeue ─────┘
+//! ```
+
+mod dispatch;
+mod group;
+mod log;
+mod subscriptions;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use weida_bridge::Envelope;
+use weida_bridge::adapter::QueueInfo;
+
+use self::dispatch::ConsumerState;
+pub(super) use self::dispatch::{Attachment, ConsumerKey, Verdict, Work};
+use self::group::Group;
+use self::log::Log;
+pub(super) use self::log::size_of;
+pub(super) use self::subscriptions::{Changes, subscription_path};
+use crate::routes::topic::shorten;
+
+/// Identifies a group within its queue.
+pub(super) type GroupId = u64;
+/// The only group of a plain queue.
+pub(super) const SHARED_GROUP: GroupId = 0;
+/// The subscription that holds the messages of those whose records were lost. It has no filter and
+/// no consumer, and expires like any other.
+const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
+
+/// How long a full subscription may settle nothing and still make the others wait.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// Maximum number of messages in all subscriptions of a path, unless `max_messages` is higher.
+const MAX_ROWS: u64 = 1_000_000;
+
+/// The settings of a queue that a reload can change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct QueueLimits {
+    /// A group with this many messages or bytes is full.
+    pub(super) max_messages: u64,
+    pub(super) max_bytes: u64,
+    pub(super) max_subscriptions: usize,
+    /// How long a subscription may have no consumer.
+    pub(super) expiry: Duration,
+    /// How often consumers may requeue a message.
+    pub(super) max_attempts: u32,
+    /// The first and the longest pause of a consumer that requeues.
+    pub(super) backoff: (Duration, Duration),
+}
+
+/// The reason why a queue did not accept a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum OfferError {
+    #[error("the queue is full")]
+    Full,
+    #[error("the store is full or failing")]
+    StoreFull,
+    #[error("no durable subscription matches the topic")]
+    NoSubscription,
+}
+
+pub(super) struct QueueState {
+    pub(super) limits: QueueLimits,
+    log: Log,
+    groups: BTreeMap<GroupId, Group>,
+    consumers: HashMap<ConsumerKey, ConsumerState>,
+    next_consumer: ConsumerKey,
+    /// The number of unsettled messages of each connection that has any.
+    connections: HashMap<u64, usize>,
+    /// The subscriptions that differ from their stored rows, including deleted ones.
+    unsaved: BTreeSet<GroupId>,
+    /// Registrations that wait for `unsaved` to be synced.
+    save_waiters: Vec<oneshot::Sender<()>>,
+    /// Full subscriptions that got a message while none of theirs could be dropped. They are
+    /// trimmed when that message is committed.
+    overfull: BTreeSet<GroupId>,
+    /// Whether the restoring has found that a subscription is missing.
+    has_lost_subscription: bool,
+    is_store_failing: bool,
+    /// Whether a message was refused since `has_room` was last set.
+    has_refused: bool,
+    has_room: bool,
+    /// The groups that match the current message. Reused to avoid allocations.
+    matching: Vec<GroupId>,
+    /// Copies lost since startup.
+    dropped: u64,
+}
+
+impl QueueState {
+    pub(super) fn new(limits: QueueLimits, has_subscriptions: bool, now: Instant) -> Self {
+        let shared = (!has_subscriptions).then(|| (SHARED_GROUP, Group::shared(now)));
+        Self {
+            limits,
+            log: Log::default(),
+            groups: shared.into_iter().collect(),
+            consumers: HashMap::new(),
+            next_consumer: 0,
+            connections: HashMap::new(),
+            unsaved: BTreeSet::new(),
+            save_waiters: Vec::new(),
+            overfull: BTreeSet::new(),
+            has_lost_subscription: false,
+            is_store_failing: false,
+            has_refused: false,
+            has_room: false,
+            matching: Vec::new(),
+            dropped: 0,
+        }
+    }
+
+    pub(super) fn set_limits(&mut self, limits: QueueLimits) {
+        self.limits = limits;
+        self.signal_room();
+    }
+
+    /// Adds a stored message to the groups that still hold it. Call this in order, after the
+    /// subscriptions are restored.
+    pub(super) fn restore(&mut self, seq: u64, topic: &str, size: u32, received_at: Instant) {
+        let (topic, mut holders) = (shorten(topic), 0);
+        for group in self.groups.values_mut() {
+            if group.ready.contains(&seq) || seq >= group.cursor && group.matches(seq, &topic) {
+                group.add(size);
+                holders += 1;
+            }
+        }
+        // The missing subscription may also have held the later messages that others hold.
+        self.has_lost_subscription |= holders == 0;
+        if self.has_lost_subscription {
+            let group = self.groups.entry(UNCLAIMED_GROUP);
+            let group = group.or_insert_with(|| Group::unclaimed(received_at));
+            if group.ready.insert(seq) {
+                group.add(size);
+                holders += 1;
+                self.unsaved.insert(UNCLAIMED_GROUP);
+            }
+        }
+        self.log.restore(seq, &topic, size, holders, received_at);
+    }
+
+    /// Records that a stored subscription is unreadable, so that all messages are kept for it.
+    pub(super) const fn subscription_lost(&mut self) {
+        self.has_lost_subscription = true;
+    }
+
+    /// Ends the restoring, and returns the number of messages that are kept for lost subscriptions.
+    pub(super) fn restored(&mut self) -> u64 {
+        for group in self.groups.values_mut() {
+            group.ready.retain(|seq| self.log.row(*seq).is_some());
+        }
+        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
+        unclaimed.map_or(0, |group| group.messages)
+    }
+
+    /// Adds a message to all groups that match it, or to none.
+    ///
+    /// A full group makes the sender wait. But if its consumer is absent or stalled and another
+    /// group has room, it loses its oldest message instead, so that it does not stop the others.
+    pub(super) fn offer(
+        &mut self,
+        envelope: Arc<Envelope>,
+        may_exceed: bool,
+        now: Instant,
+    ) -> Result<(), OfferError> {
+        let topic = shorten(envelope.topic.as_str());
+        let seq = self.log.next_seq;
+        let mut matching = std::mem::take(&mut self.matching);
+        let groups = self.groups.iter();
+        matching.extend(groups.filter_map(|(id, group)| group.matches(seq, &topic).then_some(*id)));
+        let result = match may_exceed {
+            true => Ok(()),
+            false => self.make_room(&matching, now),
+        };
+        if result.is_ok() {
+            let size = size_of(&envelope);
+            for id in &matching {
+                if let Some(group) = self.groups.get_mut(id) {
+                    group.push(seq, size, now);
+                }
+            }
+            let holders = matching.len() as u32;
+            self.log.push(&topic, holders, Arc::clone(&envelope));
+        }
+        self.has_refused |= result.is_err();
+        matching.clear();
+        self.matching = matching;
+        result
+    }
+
+    fn make_room(&mut self, matching: &[GroupId], now: Instant) -> Result<(), OfferError> {
+        let limits = self.limits;
+        if self.is_store_failing {
+            return Err(OfferError::StoreFull);
+        }
+        if matching.is_empty() {
+            return Err(OfferError::NoSubscription);
+        }
+        let groups = matching.iter().filter_map(|id| self.groups.get(id));
+        let mut full = groups.filter(|group| group.is_full(&limits));
+        if self.log.len() >= limits.max_messages.max(MAX_ROWS)
+            || full.clone().count() == matching.len()
+            || full.any(|group| now < group.active_at + STALLED_AFTER && group.has_consumers())
+        {
+            return Err(OfferError::Full);
+        }
+        for &id in matching {
+            if !self.drop_while(id, |group| group.is_full(&limits)) {
+                self.overfull.insert(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops a group's oldest waiting messages while `is_over` holds. Returns `false` if it still
+    /// holds, because the remaining messages are uncommitted or with a consumer.
+    fn drop_while(&mut self, id: GroupId, is_over: impl Fn(&Group) -> bool) -> bool {
+        while let Some(group) = self.groups.get_mut(&id)
+            && is_over(group)
+        {
+            let Some(seq) = group.take_oldest(&self.log) else {
+                return false;
+            };
+            group.dropped += 1;
+            self.dropped += 1;
+            self.remove(id, seq);
+        }
+        true
+    }
+
+    /// Returns whether a plain queue refuses messages now. If so, it signals when it has room.
+    pub(super) fn is_full(&mut self) -> bool {
+        let shared = self.groups.get(&SHARED_GROUP);
+        let is_full =
+            self.is_store_failing || shared.is_some_and(|group| group.is_full(&self.limits));
+        self.has_refused |= is_full;
+        is_full
+    }
+
+    /// Takes the messages that wait to be written.
+    pub(super) fn take_pending(&mut self) -> Vec<(u64, Arc<Envelope>)> {
+        std::mem::take(&mut self.log.pending)
+    }
+
+    /// Records that all messages below `end` are synced, and delivers them.
+    pub(super) fn commit(&mut self, end: u64) {
+        self.log.committed = end;
+        let limits = self.limits;
+        let is_over =
+            |group: &Group| group.messages > limits.max_messages || group.bytes > limits.max_bytes;
+        for id in std::mem::take(&mut self.overfull) {
+            if !self.drop_while(id, is_over) && end < self.log.next_seq {
+                self.overfull.insert(id);
+            }
+        }
+        let groups = self.groups.iter();
+        let waiting = groups.filter(|(_, group)| group.has_consumers() && group.messages > 0);
+        for id in Vec::from_iter(waiting.map(|(id, _)| *id)) {
+            self.dispatch(id);
+        }
+    }
+
+    /// Forgets all messages that are not committed, and refuses new ones until
+    /// [`resume_appends`](Self::resume_appends), so that none overtakes a resend.
+    pub(super) fn fail_appends(&mut self) {
+        self.is_store_failing = true;
+        self.has_refused = true;
+        self.log.pending.clear();
+        let uncommitted = self.log.range(self.log.committed..self.log.next_seq);
+        let mut copies = Vec::new();
+        for (seq, row) in uncommitted {
+            let groups = self.groups.iter();
+            let holders = groups.filter(|(_, group)| group.matches(*seq, &row.topic));
+            copies.extend(holders.map(|(id, _)| (*id, *seq)));
+        }
+        for (id, seq) in copies {
+            self.remove(id, seq);
+        }
+        self.log.committed = self.log.next_seq;
+    }
+
+    pub(super) fn resume_appends(&mut self) {
+        self.is_store_failing = false;
+        self.signal_room();
+    }
+
+    /// Removes a group's copy of a message that the group no longer lists.
+    fn remove(&mut self, id: GroupId, seq: u64) {
+        let size = self.log.release(seq);
+        if let Some(group) = self.groups.get_mut(&id) {
+            let was_full = group.is_full(&self.limits);
+            group.remove(seq, size);
+            if group.owner.is_some() {
+                self.unsaved.insert(id);
+            }
+            if was_full {
+                self.signal_room();
+            }
+        }
+    }
+
+    /// Removes the messages of a group that no consumer holds, and returns their number.
+    pub(super) fn purge(&mut self, id: GroupId) -> usize {
+        let mut purged = 0;
+        while let Some(group) = self.groups.get_mut(&id)
+            && let Some(seq) = group.take_oldest(&self.log)
+        {
+            self.remove(id, seq);
+            purged += 1;
+        }
+        purged
+    }
+
+    fn signal_room(&mut self) {
+        self.has_room |= std::mem::take(&mut self.has_refused);
+    }
+
+    /// Returns whether a refused message should be offered again.
+    pub(super) fn take_has_room(&mut self) -> bool {
+        std::mem::take(&mut self.has_room)
+    }
+
+    pub(super) fn group_ids(&self) -> Vec<GroupId> {
+        self.groups.keys().copied().collect()
+    }
+
+    /// Returns the number and the size of the stored messages.
+    pub(super) fn size(&self) -> (u64, u64) {
+        (self.log.len(), self.log.bytes)
+    }
+
+    /// Returns the figures of the whole path.
+    pub(super) fn totals(&self, now: Instant) -> QueueInfo {
+        let consumers = self.consumers.values();
+        QueueInfo {
+            messages: self.log.len(),
+            bytes: self.log.bytes,
+            unacknowledged: self.connections.values().sum::<usize>() as u64,
+            max_messages: self.limits.max_messages,
+            max_bytes: self.limits.max_bytes,
+            consumers: consumers.filter(|consumer| consumer.is_subscribed).count() as u64,
+            oldest_age_seconds: self.log.age(self.log.first(), now),
+            dropped: self.dropped,
+            ..QueueInfo::default()
+        }
+    }
+}

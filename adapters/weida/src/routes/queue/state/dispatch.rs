@@ -1,0 +1,345 @@
+//! Assigns messages to the consumers that have credit, and settles or requeues them.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use weida_bridge::Envelope;
+use weida_core::Fingerprint;
+
+use super::{GroupId, QueueState};
+
+/// Maximum number of unsettled messages of one consumer, and of all consumers on one connection.
+pub(super) const MAX_UNSETTLED: usize = 1024;
+pub(super) const MAX_UNSETTLED_PER_CONNECTION: usize = 2048;
+/// A message that was in flight at this many connection losses is sent alone.
+const SUSPECT_AFTER: u32 = 2;
+/// A message is poison once this many connections were lost with it in flight, the last time alone.
+const POISON_AFTER: u32 = 4;
+/// Limits of the messages that a consumer's task loads at once.
+const BATCH_MESSAGES: usize = 128;
+const BATCH_BYTES: u64 = 1 << 20;
+
+/// Identifies a consumer within its queue.
+pub(crate) type ConsumerKey = u64;
+
+/// The description of a new consumer.
+pub(crate) struct Attachment {
+    pub(crate) group: GroupId,
+    /// Identifies the connection.
+    pub(crate) connection: u64,
+    pub(crate) filter: String,
+    /// If set, the consumer replaces those with the same key and filter on other connections. Such
+    /// a connection is dead, and would keep its messages until it times out.
+    pub(crate) exclusive: Option<Fingerprint>,
+    /// Signalled when the consumer has work.
+    pub(crate) wake: Arc<Notify>,
+}
+
+pub(super) struct ConsumerState {
+    attachment: Attachment,
+    /// The consumers that this one replaces. To keep the order, it gets no messages until they have
+    /// settled or returned theirs.
+    predecessors: Vec<ConsumerKey>,
+    /// The cumulative credit, and how much of it is used.
+    limit: u64,
+    delivered: u64,
+    pub(super) unsettled: BTreeSet<u64>,
+    /// The unsettled messages that its task has not taken yet.
+    assigned: VecDeque<u64>,
+    /// No waiting message below this sequence number matches the filter.
+    scan_from: u64,
+    pub(super) is_subscribed: bool,
+    /// Whether its connection must be closed.
+    is_evicted: bool,
+    is_paused: bool,
+    /// Whether it holds a suspected poison message, and must get no other.
+    is_isolating: bool,
+}
+
+/// The next step of a consumer's task.
+pub(crate) enum Work {
+    /// Deliver these messages. Those that are `None` must be read from the store.
+    Deliver(Vec<(u64, Option<Arc<Envelope>>)>),
+    Wait,
+    /// The consumer has unsubscribed, and gets no more messages.
+    Finish,
+}
+
+/// The result of a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The message was processed or dead-lettered, or has expired.
+    Done,
+    /// The message cannot be read from the store.
+    Damaged,
+    /// The message was returned without an attempt to process it.
+    Released,
+    /// The consumer failed to process the message.
+    Requeued,
+    /// The connection ended with the message in flight.
+    Lost,
+}
+
+impl QueueState {
+    /// Adds a consumer without credit. Returns `None` if its group no longer exists.
+    pub(crate) fn attach(&mut self, attachment: Attachment, now: Instant) -> Option<ConsumerKey> {
+        let group = self.groups.get_mut(&attachment.group)?;
+        let mut predecessors = Vec::new();
+        for key in group
+            .consumers
+            .iter()
+            .filter(|_| attachment.exclusive.is_some())
+        {
+            if let Some(old) = self.consumers.get_mut(key)
+                && old.attachment.exclusive == attachment.exclusive
+                && old.attachment.filter == attachment.filter
+            {
+                if old.attachment.connection != attachment.connection {
+                    old.evict();
+                }
+                predecessors.extend((!old.is_subscribed).then_some(*key));
+            }
+        }
+        self.next_consumer += 1;
+        group.consumers.push_back(self.next_consumer);
+        group.active_at = now;
+        let consumer = ConsumerState {
+            attachment,
+            predecessors,
+            limit: 0,
+            delivered: 0,
+            unsettled: BTreeSet::new(),
+            assigned: VecDeque::new(),
+            scan_from: 0,
+            is_subscribed: true,
+            is_evicted: false,
+            is_paused: false,
+            is_isolating: false,
+        };
+        self.consumers.insert(self.next_consumer, consumer);
+        Some(self.next_consumer)
+    }
+
+    /// Removes a consumer, and requeues the messages that it still holds.
+    pub(crate) fn detach(&mut self, key: ConsumerKey) {
+        let Some(consumer) = self.consumers.get(&key) else {
+            return;
+        };
+        let id = consumer.attachment.group;
+        for seq in consumer.unsettled.clone() {
+            self.requeue(key, seq);
+        }
+        self.consumers.remove(&key);
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.consumers.retain(|other| *other != key);
+            for other in &group.consumers {
+                if let Some(other) = self.consumers.get_mut(other) {
+                    other.predecessors.retain(|old| *old != key);
+                }
+            }
+        }
+        self.dispatch(id);
+    }
+
+    /// Changes a consumer, and assigns the messages that can be delivered then.
+    fn edit(&mut self, key: ConsumerKey, edit: impl FnOnce(&mut ConsumerState)) {
+        if let Some(consumer) = self.consumers.get_mut(&key) {
+            edit(consumer);
+            let id = consumer.attachment.group;
+            self.dispatch(id);
+        }
+    }
+
+    /// Raises a consumer's cumulative credit. A lower `limit` has no effect.
+    pub(crate) fn grant(&mut self, key: ConsumerKey, limit: u64) {
+        self.edit(key, |consumer| consumer.limit = consumer.limit.max(limit));
+    }
+
+    /// Returns the credit of a message that was never sent.
+    pub(crate) fn refund(&mut self, key: ConsumerKey) {
+        if let Some(consumer) = self.consumers.get_mut(&key) {
+            consumer.delivered = consumer.delivered.saturating_sub(1);
+        }
+    }
+
+    /// Assigns messages after a batch of [`settle`](Self::settle) calls. A paused consumer gets
+    /// none.
+    pub(crate) fn set_paused(&mut self, key: ConsumerKey, is_paused: bool) {
+        self.edit(key, |consumer| consumer.is_paused = is_paused);
+    }
+
+    /// Stops assigning messages to a consumer. It may still settle those that it was sent.
+    pub(crate) fn unsubscribe(&mut self, key: ConsumerKey) {
+        let Some(consumer) = self.consumers.get_mut(&key) else {
+            return;
+        };
+        consumer.is_subscribed = false;
+        consumer.attachment.wake.notify_waiters();
+        let id = consumer.attachment.group;
+        for seq in std::mem::take(&mut consumer.assigned) {
+            self.requeue(key, seq);
+        }
+        self.dispatch(id);
+    }
+
+    /// Returns whether a consumer's connection must be closed.
+    pub(crate) fn is_evicted(&self, key: ConsumerKey) -> bool {
+        let consumer = self.consumers.get(&key);
+        consumer.is_none_or(|consumer| consumer.is_evicted)
+    }
+
+    pub(crate) fn take_work(&mut self, key: ConsumerKey) -> Work {
+        let consumer = self.consumers.get_mut(&key);
+        let Some(consumer) = consumer.filter(|consumer| consumer.is_subscribed) else {
+            return Work::Finish;
+        };
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < BATCH_MESSAGES
+            && bytes < BATCH_BYTES
+            && let Some(seq) = consumer.assigned.pop_front()
+        {
+            bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
+            batch.push((seq, self.log.cached(seq)));
+        }
+        match batch.is_empty() {
+            true => Work::Wait,
+            false => Work::Deliver(batch),
+        }
+    }
+
+    /// Applies the result of a delivery. If the message turns out to be poison, the consumer keeps
+    /// it and this returns the number of attempts. The caller then dead-letters it.
+    pub(crate) fn settle(
+        &mut self,
+        key: ConsumerKey,
+        seq: u64,
+        verdict: Verdict,
+        now: Instant,
+    ) -> Option<u32> {
+        let consumer = self.consumers.get_mut(&key)?;
+        let id = consumer.attachment.group;
+        let group = self.groups.get_mut(&id)?;
+        if !consumer.unsettled.contains(&seq) {
+            return None;
+        }
+        let max_attempts = self.limits.max_attempts;
+        match verdict {
+            Verdict::Done | Verdict::Damaged => {
+                group.active_at = now;
+                group.dropped += u64::from(verdict == Verdict::Damaged);
+                self.dropped += u64::from(verdict == Verdict::Damaged);
+                self.take_back(key, seq);
+                self.remove(id, seq);
+                return None;
+            }
+            Verdict::Released => {}
+            Verdict::Requeued => {
+                let failures = group.failures.entry(seq).or_default();
+                failures.requeues += 1;
+                if failures.requeues >= max_attempts {
+                    return Some(failures.requeues);
+                }
+            }
+            Verdict::Lost => {
+                let failures = group.failures.entry(seq).or_default();
+                failures.losses += 1;
+                if consumer.is_isolating && failures.losses >= POISON_AFTER.min(max_attempts) {
+                    return Some(failures.losses);
+                }
+            }
+        }
+        self.requeue(key, seq);
+        None
+    }
+
+    /// Removes a message from those that a consumer holds.
+    pub(super) fn take_back(&mut self, key: ConsumerKey, seq: u64) -> Option<GroupId> {
+        let consumer = self.consumers.get_mut(&key)?;
+        consumer.unsettled.take(&seq)?;
+        consumer.is_isolating = false;
+        if let Entry::Occupied(mut count) = self.connections.entry(consumer.attachment.connection) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        Some(consumer.attachment.group)
+    }
+
+    fn requeue(&mut self, key: ConsumerKey, seq: u64) {
+        let id = self.take_back(key, seq);
+        let Some(group) = id.and_then(|id| self.groups.get_mut(&id)) else {
+            return;
+        };
+        group.ready.insert(seq);
+        for key in &group.consumers {
+            if let Some(consumer) = self.consumers.get_mut(key) {
+                consumer.scan_from = consumer.scan_from.min(seq);
+            }
+        }
+    }
+
+    /// Assigns a group's waiting messages to its consumers in turn.
+    pub(super) fn dispatch(&mut self, id: GroupId) {
+        let Some(group) = self.groups.get_mut(&id) else {
+            return;
+        };
+        let mut skipped = 0;
+        while skipped < group.consumers.len() {
+            let key = group.consumers[0];
+            group.consumers.rotate_left(1);
+            skipped += 1;
+            let consumer = self.consumers.get_mut(&key);
+            let Some(consumer) = consumer.filter(|consumer| consumer.has_credit()) else {
+                continue;
+            };
+            let Attachment {
+                connection, filter, ..
+            } = &consumer.attachment;
+            if self.connections.get(connection) >= Some(&MAX_UNSETTLED_PER_CONNECTION) {
+                continue;
+            }
+            let Some(seq) = group.peek(&self.log, filter, &mut consumer.scan_from) else {
+                continue;
+            };
+            let failures = group.failures.get(&seq);
+            let is_suspect = failures.is_some_and(|failures| failures.losses >= SUSPECT_AFTER);
+            if is_suspect && !consumer.unsettled.is_empty() {
+                continue;
+            }
+            group.ready.remove(&seq);
+            *self.connections.entry(*connection).or_default() += 1;
+            consumer.assign(seq, is_suspect);
+            skipped = 0;
+        }
+    }
+}
+
+impl ConsumerState {
+    fn has_credit(&self) -> bool {
+        self.delivered < self.limit
+            && self.unsettled.len() < MAX_UNSETTLED
+            && self.is_subscribed
+            && self.predecessors.is_empty()
+            && !(self.is_paused || self.is_isolating)
+    }
+
+    fn assign(&mut self, seq: u64, is_alone: bool) {
+        if self.assigned.is_empty() {
+            self.attachment.wake.notify_waiters();
+        }
+        self.assigned.push_back(seq);
+        self.unsettled.insert(seq);
+        self.delivered += 1;
+        self.is_isolating = is_alone;
+    }
+
+    /// Makes the consumer's task close its connection and detach.
+    pub(super) fn evict(&mut self) {
+        (self.is_evicted, self.is_subscribed) = (true, false);
+        self.attachment.wake.notify_waiters();
+    }
+}

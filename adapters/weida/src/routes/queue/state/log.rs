@@ -1,0 +1,137 @@
+//! The index of a queue's stored messages, and a cache of the latest ones.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use weida_bridge::Envelope;
+
+/// Limits of the cache, which saves reading the store while consumers keep up.
+const CACHE_MESSAGES: usize = 4096;
+const CACHE_BYTES: u64 = 8 << 20;
+
+/// The index entry of one message.
+pub(super) struct Row {
+    /// The topic as filters see it, at most 256 bytes.
+    pub(super) topic: Arc<str>,
+    pub(super) size: u32,
+    /// The number of groups that hold the message.
+    holders: u32,
+    received_at: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Log {
+    rows: BTreeMap<u64, Row>,
+    pub(super) bytes: u64,
+    pub(super) next_seq: u64,
+    /// Messages below this sequence number are synced, and may be delivered.
+    pub(super) committed: u64,
+    /// Messages to write to the store.
+    pub(super) pending: Vec<(u64, Arc<Envelope>)>,
+    /// Rows to remove from the store.
+    pub(super) released: Vec<u64>,
+    cache: BTreeMap<u64, Arc<Envelope>>,
+    cache_bytes: u64,
+}
+
+/// Returns the size that counts toward a queue's `max_bytes`.
+pub(crate) fn size_of(envelope: &Envelope) -> u32 {
+    let size = envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes();
+    u32::try_from(size).unwrap_or(u32::MAX)
+}
+
+impl Log {
+    pub(super) fn len(&self) -> u64 {
+        self.rows.len() as u64
+    }
+
+    pub(super) fn row(&self, seq: u64) -> Option<&Row> {
+        self.rows.get(&seq)
+    }
+
+    pub(super) fn range(&self, range: Range<u64>) -> impl Iterator<Item = (&u64, &Row)> {
+        self.rows.range(range.start..range.end.max(range.start))
+    }
+
+    pub(super) fn first(&self) -> Option<u64> {
+        self.rows.keys().next().copied()
+    }
+
+    /// Returns the age of a message in seconds.
+    pub(super) fn age(&self, seq: Option<u64>, now: Instant) -> Option<f64> {
+        let received_at = self.row(seq?)?.received_at;
+        Some(now.saturating_duration_since(received_at).as_secs_f64())
+    }
+
+    pub(super) fn cached(&self, seq: u64) -> Option<Arc<Envelope>> {
+        self.cache.get(&seq).cloned()
+    }
+
+    /// Makes sure that new messages get sequence numbers of at least `seq`.
+    pub(super) fn skip_to(&mut self, seq: u64) {
+        self.next_seq = self.next_seq.max(seq);
+        self.committed = self.next_seq;
+    }
+
+    /// Adds a message that is in the store.
+    pub(super) fn restore(&mut self, seq: u64, topic: &str, size: u32, holders: u32, at: Instant) {
+        self.skip_to(seq + 1);
+        self.insert(seq, topic, size, holders, at);
+    }
+
+    /// Adds a holder to each message from `from` on that `hold` accepts.
+    pub(super) fn hold_from(&mut self, from: u64, mut hold: impl FnMut(u64, &Row) -> bool) {
+        for (seq, row) in self.rows.range_mut(from..) {
+            row.holders += u32::from(hold(*seq, row));
+        }
+    }
+
+    /// Adds a new message.
+    pub(super) fn push(&mut self, topic: &str, holders: u32, envelope: Arc<Envelope>) {
+        let (seq, size) = (self.next_seq, size_of(&envelope));
+        self.next_seq += 1;
+        self.insert(seq, topic, size, holders, envelope.received_at);
+        self.cache.insert(seq, Arc::clone(&envelope));
+        self.cache_bytes += u64::from(size);
+        self.pending.push((seq, envelope));
+        while (self.cache.len() > CACHE_MESSAGES || self.cache_bytes > CACHE_BYTES)
+            && let Some((_, evicted)) = self.cache.pop_first()
+        {
+            self.cache_bytes -= u64::from(size_of(&evicted));
+        }
+    }
+
+    fn insert(&mut self, seq: u64, topic: &str, size: u32, holders: u32, received_at: Instant) {
+        let last = self.rows.last_key_value().map(|(_, row)| &row.topic);
+        let same_topic = last.filter(|last| ***last == *topic).cloned();
+        let row = Row {
+            topic: same_topic.unwrap_or_else(|| topic.into()),
+            size,
+            holders,
+            received_at,
+        };
+        self.rows.insert(seq, row);
+        self.bytes += u64::from(size);
+    }
+
+    /// Removes one holder of a message, and the message with its last one. Returns its size.
+    pub(super) fn release(&mut self, seq: u64) -> u32 {
+        let Entry::Occupied(mut row) = self.rows.entry(seq) else {
+            return 0;
+        };
+        let size = row.get().size;
+        row.get_mut().holders -= 1;
+        if row.get().holders == 0 {
+            row.remove();
+            self.bytes -= u64::from(size);
+            self.released.push(seq);
+            if self.cache.remove(&seq).is_some() {
+                self.cache_bytes -= u64::from(size);
+            }
+        }
+        size
+    }
+}

@@ -1,0 +1,288 @@
+//! Registers, saves, restores and expires durable subscriptions.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use weida_bridge::adapter::{QueueInfo, QueueKind};
+use weida_core::Fingerprint;
+
+use super::group::{Group, Owner};
+use super::{GroupId, QueueState, SHARED_GROUP, UNCLAIMED_GROUP};
+use crate::routes::queue::store::SubscriptionRow;
+
+/// Maximum number of subscriptions that one key may have at a path.
+pub(super) const MAX_PER_KEY: usize = 64;
+/// Maximum number of filters of a subscription: the current one, and earlier ones under which it
+/// still holds messages.
+const MAX_FILTERS: usize = 16;
+/// A subscription's absence is saved whenever it has grown by this fraction of the expiry.
+const ABSENCE_STEPS: u32 = 64;
+
+/// The reason why a registration is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RegisterError {
+    #[error("the path has `max_subscriptions` subscriptions")]
+    PathFull,
+    #[error("the key has {MAX_PER_KEY} subscriptions at this path")]
+    KeyFull,
+    #[error("the subscription still holds messages of {MAX_FILTERS} filters")]
+    TooManyFilters,
+}
+
+/// The differences between the state and the store.
+pub(crate) struct Changes {
+    /// Rows to remove.
+    pub(crate) released: Vec<u64>,
+    /// Subscriptions to write, or to delete if they are `None`.
+    pub(crate) subscriptions: Vec<(GroupId, Option<SubscriptionRow>)>,
+    /// To signal once `subscriptions` are synced.
+    pub(crate) waiters: Vec<oneshot::Sender<()>>,
+}
+
+/// Returns the path at which a subscription is consumed.
+pub(crate) fn subscription_path(id: GroupId) -> String {
+    format!("/{id:016x}")
+}
+
+impl QueueState {
+    /// Returns the key that owns a subscription.
+    pub(crate) fn owner(&self, id: GroupId) -> Option<Fingerprint> {
+        Some(self.groups.get(&id)?.owner.as_ref()?.key)
+    }
+
+    /// Creates or resumes a subscription. A changed filter applies to later messages. If the
+    /// subscription is not synced yet, also returns the signal for that.
+    ///
+    /// A new subscription may be one whose record was lost, so it starts at the unclaimed messages.
+    pub(crate) fn register(
+        &mut self,
+        key: Fingerprint,
+        name: &str,
+        filter: &str,
+        now: Instant,
+    ) -> Result<(GroupId, Option<oneshot::Receiver<()>>), RegisterError> {
+        let groups = self.groups.iter();
+        let owners = groups.filter_map(|(id, group)| Some((*id, group.owner.as_ref()?)));
+        let own = owners.filter(|(_, owner)| owner.key == key);
+        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
+        let subscriptions = self.groups.len() - usize::from(unclaimed.is_some());
+        let first_unclaimed = unclaimed.and_then(|group| group.ready.first().copied());
+        let id = match own.clone().find(|(_, owner)| owner.name == name) {
+            Some((id, _)) => id,
+            None if own.count() >= MAX_PER_KEY => return Err(RegisterError::KeyFull),
+            None if subscriptions >= self.limits.max_subscriptions => {
+                return Err(RegisterError::PathFull);
+            }
+            None => rand::random_range(SHARED_GROUP + 1..UNCLAIMED_GROUP),
+        };
+        let next_seq = self.log.next_seq;
+        let group = self.groups.entry(id).or_insert_with(|| {
+            let cursor = first_unclaimed.unwrap_or(next_seq);
+            let mut group = Group {
+                filters: vec![(cursor, filter.to_owned())],
+                cursor,
+                ..Group::shared(now)
+            };
+            self.log.hold_from(cursor, |seq, row| {
+                let matches = group.matches(seq, &row.topic);
+                if matches {
+                    group.add(row.size);
+                }
+                matches
+            });
+            group
+        });
+        let is_changed = group.filters.last().is_none_or(|(_, last)| last != filter);
+        if is_changed {
+            group.seek(&self.log);
+            let applies_at = |(from, _): &(u64, String)| *from <= group.cursor;
+            let oldest_needed = group.filters.iter().rposition(applies_at);
+            group.filters.drain(..oldest_needed.unwrap_or(0));
+            if group.filters.len() >= MAX_FILTERS {
+                return Err(RegisterError::TooManyFilters);
+            }
+            group.filters.push((next_seq, filter.to_owned()));
+        }
+        let owner = group.owner.get_or_insert_with(|| Owner {
+            key,
+            name: name.to_owned(),
+            absent: Duration::ZERO,
+            saved_absent: Duration::ZERO,
+            is_synced: false,
+        });
+        owner.absent = Duration::ZERO;
+        owner.is_synced &= !is_changed;
+        if owner.is_synced {
+            return Ok((id, None));
+        }
+        let (waiter, synced) = oneshot::channel();
+        self.save_waiters.push(waiter);
+        self.unsaved.insert(id);
+        self.signal_room();
+        Ok((id, Some(synced)))
+    }
+
+    /// Adds a stored subscription.
+    pub(crate) fn restore_subscription(&mut self, id: GroupId, row: SubscriptionRow, now: Instant) {
+        let Ok(key) = row.key.parse() else { return };
+        let absent = Duration::from_millis(row.absent_millis);
+        // The log may be empty, and must not reuse the numbers that this position has passed.
+        let latest_filter = row.filters.last().map_or(0, |(from, _)| *from);
+        self.log.skip_to(row.cursor.max(latest_filter));
+        let group = Group {
+            owner: Some(Owner {
+                key,
+                name: row.name,
+                absent,
+                saved_absent: absent,
+                is_synced: true,
+            }),
+            filters: row.filters,
+            cursor: row.cursor,
+            ready: row.unsettled.into_iter().collect(),
+            ..Group::shared(now)
+        };
+        self.groups.insert(id, group);
+    }
+
+    /// Deletes a subscription, evicts its consumers, and returns the number of its messages.
+    pub(crate) fn delete(&mut self, id: GroupId) -> Option<usize> {
+        self.owner(id)?;
+        let mut group = self.groups.remove(&id)?;
+        let mut held = Vec::from_iter(std::mem::take(&mut group.ready));
+        for key in &group.consumers {
+            if let Some(consumer) = self.consumers.get_mut(key) {
+                consumer.evict();
+                for seq in consumer.unsettled.clone() {
+                    self.take_back(*key, seq);
+                    held.push(seq);
+                }
+            }
+        }
+        let unread = self.log.range(group.cursor..self.log.next_seq);
+        let unread = unread.filter(|(seq, row)| group.matches(**seq, &row.topic));
+        held.extend(unread.map(|(seq, _)| *seq));
+        for seq in &held {
+            self.log.release(*seq);
+        }
+        self.unsaved.insert(id);
+        self.signal_room();
+        Some(held.len())
+    }
+
+    /// Adds `elapsed` to the absence of each subscription without a consumer. Deletes those that
+    /// have expired, and returns their descriptions.
+    pub(crate) fn expire(&mut self, elapsed: Duration, now: Instant) -> Vec<QueueInfo> {
+        let (expiry, mut expired) = (self.limits.expiry, Vec::new());
+        for (id, group) in &mut self.groups {
+            let is_absent = !group.has_consumers();
+            let Some(owner) = &mut group.owner else {
+                continue;
+            };
+            owner.absent = match is_absent {
+                true => owner.absent + elapsed,
+                false => Duration::ZERO,
+            };
+            if owner.absent >= expiry {
+                expired.push(*id);
+            } else if owner.absent < owner.saved_absent
+                || owner.absent >= owner.saved_absent + expiry / ABSENCE_STEPS
+            {
+                self.unsaved.insert(*id);
+            }
+        }
+        // A full subscription may have become stalled, and a full log may have shrunk.
+        self.signal_room();
+        let delete = |id| {
+            let info = self.describe(id, now)?;
+            self.dropped += self.delete(id)? as u64;
+            Some(info)
+        };
+        expired.into_iter().filter_map(delete).collect()
+    }
+
+    /// Returns whether [`take_changes`](Self::take_changes) has anything for the store.
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.log.released.is_empty() || !self.unsaved.is_empty()
+    }
+
+    pub(crate) fn take_changes(&mut self) -> Changes {
+        // A row must not be removed while the write that creates it may be running.
+        let committed = self.log.committed;
+        let released = self.log.released.extract_if(.., |seq| *seq < committed);
+        let released = released.collect();
+        let unsaved = std::mem::take(&mut self.unsaved).into_iter();
+        Changes {
+            released,
+            subscriptions: unsaved.map(|id| (id, self.row(id))).collect(),
+            waiters: std::mem::take(&mut self.save_waiters),
+        }
+    }
+
+    /// Records the result of writing the subscriptions of `changes`.
+    pub(crate) fn saved(&mut self, changes: Changes, is_written: bool) {
+        if !is_written {
+            let ids = changes.subscriptions.iter().map(|(id, _)| *id);
+            return self.unsaved.extend(ids);
+        }
+        for (id, row) in &changes.subscriptions {
+            if let Some((group, row)) = self.groups.get_mut(id).zip(row.as_ref())
+                && let Some(owner) = &mut group.owner
+            {
+                owner.saved_absent = Duration::from_millis(row.absent_millis);
+                owner.is_synced |= !changes.waiters.is_empty() && row.filters == group.filters;
+            }
+        }
+        for waiter in changes.waiters {
+            let _: Result<(), ()> = waiter.send(()); // The requester may be gone.
+        }
+    }
+
+    /// Returns the messages that the consumers of `group` hold.
+    fn unsettled<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = u64> + Clone {
+        let consumers = group.consumers.iter();
+        let consumers = consumers.filter_map(|key| self.consumers.get(key));
+        consumers.flat_map(|consumer| consumer.unsettled.iter().copied())
+    }
+
+    fn row(&self, id: GroupId) -> Option<SubscriptionRow> {
+        let group = self.groups.get(&id)?;
+        let owner = group.owner.as_ref()?;
+        let ready = group.ready.iter().copied();
+        Some(SubscriptionRow {
+            key: owner.key.to_string(),
+            name: owner.name.clone(),
+            filters: group.filters.clone(),
+            cursor: group.cursor,
+            unsettled: ready.chain(self.unsettled(group)).collect(),
+            absent_millis: u64::try_from(owner.absent.as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Returns the figures of a subscription.
+    pub(crate) fn describe(&mut self, id: GroupId, now: Instant) -> Option<QueueInfo> {
+        let unread = self.groups.get_mut(&id)?.seek(&self.log);
+        let group = self.groups.get(&id)?;
+        let (owner, unsettled) = (group.owner.as_ref()?, self.unsettled(group));
+        let waiting = group.ready.first().copied().or(unread);
+        let remaining = self.limits.expiry.saturating_sub(owner.absent);
+        Some(QueueInfo {
+            path: subscription_path(id),
+            kind: QueueKind::Subscription,
+            name: Some(owner.name.clone()),
+            peer: Some(owner.key.to_string()),
+            filter: group.filters.last().map(|(_, filter)| filter.clone()),
+            messages: group.messages,
+            bytes: group.bytes,
+            unacknowledged: unsettled.clone().count() as u64,
+            max_messages: self.limits.max_messages,
+            max_bytes: self.limits.max_bytes,
+            consumers: group.consumers.len() as u64,
+            oldest_age_seconds: self.log.age(unsettled.chain(waiting).min(), now),
+            expires_in_seconds: (!group.has_consumers()).then_some(remaining.as_secs()),
+            dropped: group.dropped,
+            ..QueueInfo::default()
+        })
+    }
+}

@@ -1,0 +1,66 @@
+//! A route, as its weida source or sink uses it.
+
+use std::sync::Arc;
+
+use weida_bridge::adapter::{DeliveryReports, RouteSpec, RouteStats};
+use weida_bridge::body::Streaming;
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{ComponentContext, RouteId, RouteTableError, SourceHandle};
+
+/// One configuration of a route with a weida end.
+pub(crate) struct WeidaRoute {
+    spec: Arc<RouteSpec>,
+    stats: Arc<RouteStats>,
+    /// The handle from which the others are forked. It never carries a message.
+    source: SourceHandle,
+}
+
+impl WeidaRoute {
+    pub(crate) fn new(
+        spec: &Arc<RouteSpec>,
+        cx: &ComponentContext,
+    ) -> Result<Arc<Self>, RouteTableError> {
+        Ok(Arc::new(Self {
+            source: cx.source(&spec.route.id)?,
+            stats: cx.routes.stats(&spec.route.id),
+            spec: Arc::clone(spec),
+        }))
+    }
+
+    pub(crate) fn id(&self) -> &RouteId {
+        &self.spec.route.id
+    }
+
+    pub(crate) fn spec(&self) -> &RouteSpec {
+        &self.spec
+    }
+
+    pub(crate) fn settings(&self) -> &RouteSettings {
+        self.source.settings()
+    }
+
+    /// Returns the counters. Their address identifies the route's engine across reloads.
+    pub(crate) const fn stats(&self) -> &Arc<RouteStats> {
+        &self.stats
+    }
+
+    pub(crate) fn reports(&self) -> &DeliveryReports {
+        self.stats.reports()
+    }
+
+    pub(crate) fn source(&self) -> SourceHandle {
+        self.source.fork()
+    }
+
+    pub(crate) fn replay_source(&self) -> SourceHandle {
+        self.source.fork_for_replay()
+    }
+
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.spec.route.max_message_bytes
+    }
+
+    pub(crate) fn streaming(&self) -> Option<&Streaming> {
+        self.source.streaming()
+    }
+}

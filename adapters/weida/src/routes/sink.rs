@@ -1,0 +1,185 @@
+//! The sinks of routes whose destination is weida.
+
+mod push;
+mod request;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida::{OutgoingTransfer, Publisher};
+use weida_bridge::adapter::{FanOut, TopicDrops};
+use weida_bridge::engine::Unroutable;
+use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
+
+pub(crate) use self::push::PushSink;
+pub(crate) use self::request::RequestSink;
+use crate::errors::SendFailure;
+use crate::routes::headers::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
+use crate::routes::route::WeidaRoute;
+
+/// Maximum number of deliveries that a sink takes from its route at once.
+const BATCH: usize = 64;
+/// Subscribers whose queues stay full for this long count as stalled, and miss messages.
+const STALL_TIME: Duration = Duration::from_secs(1);
+/// Interval at which a sink checks whether a full subscriber has room again.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The publishers of one path, one for each weida listener.
+#[derive(Debug)]
+pub(crate) struct Publishers(pub(crate) Vec<Arc<Publisher>>);
+
+impl Publishers {
+    /// Returns whether there are subscribers, and none has room for a payload of this size.
+    fn is_full(&self, bytes: usize) -> bool {
+        let publishers = self.0.iter();
+        publishers.clone().any(|publisher| publisher.is_full(bytes))
+            && publishers
+                .clone()
+                .all(|publisher| publisher.subscriber_count() == 0 || publisher.is_full(bytes))
+    }
+
+    /// Waits until a subscriber has room. Returns `false` if they are all stalled.
+    async fn wait_for_room(&self, bytes: usize) -> bool {
+        let has_room = async {
+            while self.is_full(bytes) {
+                sleep(ROOM_CHECK_INTERVAL).await;
+            }
+        };
+        timeout(STALL_TIME, has_room).await.is_ok()
+    }
+}
+
+impl FanOut for Publishers {
+    fn has_subscribers(&self) -> bool {
+        self.0.iter().any(|publisher| publisher.filter_count() > 0)
+    }
+
+    fn topic_drops(&self) -> Vec<TopicDrops> {
+        let topics = self.0.iter().flat_map(|publisher| publisher.drops());
+        let topics = topics.map(|drops| TopicDrops {
+            topic: drops.topic.to_string(),
+            subscriber_budget: drops.subscriber_budget,
+            subscriber_queue: drops.subscriber_queue,
+            no_parked_connection: drops.no_parked_connection,
+            declined: drops.declined,
+        });
+        topics.collect()
+    }
+}
+
+/// Publishes a route's messages at one path of every weida listener.
+pub(crate) struct PublishSink {
+    pub(crate) route: Arc<WeidaRoute>,
+    pub(crate) publishers: Arc<Publishers>,
+    pub(crate) sink: SinkHandle,
+}
+
+impl PublishSink {
+    /// Runs until the handle is closed or `stop` is cancelled.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        self.sink.set_state(ConnectionState::Connected);
+        let mut encoder = MetadataEncoder::new(self.route.spec());
+        let path = self.publishers.0.first().map_or("", |first| first.path());
+        let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
+        let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if
+        // no subscriber could take a message anyway.
+        let absorbs_bursts = !self.route.spec().source.backpressure;
+        let mut is_stalled = false;
+        let publish_all = async {
+            while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
+                // Keys with an undelivered message, which later messages must not overtake.
+                let mut blocked_keys: Vec<(u64, Outcome)> = Vec::new();
+                for delivery in batch.drain(..) {
+                    if let Some((_, outcome)) =
+                        blocked_keys.iter().find(|(key, _)| *key == delivery.key)
+                    {
+                        outcomes.push((delivery.id, outcome.clone()));
+                        continue;
+                    }
+                    let bytes = delivery.envelope.payload.len();
+                    is_stalled = absorbs_bursts
+                        && self.publishers.is_full(bytes)
+                        && (is_stalled || !self.publishers.wait_for_room(bytes).await);
+                    match publish(&self.publishers.0, &mut encoder, &delivery) {
+                        Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
+                            let outcome = match dropped {
+                                0 => Outcome::Published { copies: 0, dropped },
+                                _ => Outcome::Unavailable,
+                            };
+                            blocked_keys.push((delivery.key, outcome.clone()));
+                            outcomes.push((delivery.id, outcome));
+                        }
+                        Ok(outcome) => outcomes.push((delivery.id, outcome)),
+                        Err(failure) => failure.complete(&self.sink, delivery.id, path),
+                    }
+                }
+                self.sink.complete(outcomes.drain(..));
+                if taken == BATCH {
+                    // Yield so that the tasks that write to subscribers can run. Otherwise their
+                    // queues overflow.
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        stop.run_until_cancelled(publish_all).await;
+    }
+}
+
+fn publish(
+    publishers: &[Arc<Publisher>],
+    encoder: &mut MetadataEncoder<'_>,
+    delivery: &Delivery,
+) -> Result<Outcome, SendFailure> {
+    let envelope = &delivery.envelope;
+    let mut encoded = encoder.encode(envelope)?;
+    encoded.set_ordering(delivery.key, None);
+    let EncodedMetadata { meta, prefix } = encoded;
+    let topic = meta.topic.as_deref().unwrap_or_default();
+    let payload = match &prefix {
+        Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
+        None => envelope.payload.clone(),
+    };
+    let overflow_count = || -> u64 {
+        let drops = publishers
+            .iter()
+            .filter_map(|publisher| publisher.dropped_on(topic));
+        drops
+            .map(|drops| drops.subscriber_budget + drops.subscriber_queue)
+            .sum()
+    };
+    let overflows_before = prefix.is_some().then(overflow_count);
+    let (mut copies, mut dropped) = (0, 0);
+    for publisher in publishers {
+        let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
+            let reason = "the message is larger than a subscriber's buffer";
+            return Err(SendFailure::refused(Refusal::TooLarge, reason));
+        };
+        copies += published.copies;
+        dropped += published.dropped;
+    }
+    // A wrapped message is sent only to subscribers that are gateways. If no subscriber's buffer
+    // overflowed, the copies were dropped because no subscriber is a gateway.
+    if copies == 0
+        && dropped > 0
+        && overflows_before.is_some_and(|before| before == overflow_count())
+    {
+        return Err(gateway_required_failure(envelope));
+    }
+    Ok(Outcome::Published { copies, dropped })
+}
+
+/// Writes the wrapped metadata, if any, and the payload.
+pub(crate) async fn write_payload(
+    transfer: &mut OutgoingTransfer,
+    prefix: Option<Bytes>,
+    payload: Bytes,
+) -> Result<(), weida::Error> {
+    if let Some(prefix) = prefix {
+        transfer.write_chunk(prefix).await?;
+    }
+    transfer.write_chunk(payload).await
+}

@@ -1,0 +1,584 @@
+//! Pushes a route's messages to one weida peer.
+//!
+//! Messages are written one after the other, each on its own stream. They are confirmed
+//! concurrently, either by a transport receipt (`docs/wire-protocol.md#dispatch`) or by a delivery
+//! report from the peer's application (`docs/wire-protocol.md#cursors`). Neither wait has a
+//! timeout: a message is resent only after the peer has rejected it or the connection has ended.
+//!
+//! A peer counts as a gateway only if it announces the gateway capability, which older gateways do
+//! not.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, Fuse, FusedFuture as _};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
+use weida_bridge::{
+    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
+};
+
+use super::{BATCH, write_payload};
+use crate::client::LinkState;
+use crate::errors::SendFailure;
+use crate::routes::headers::{
+    EncodedMetadata, MetadataEncoder, Sequence, gateway_required_failure,
+};
+use crate::routes::route::WeidaRoute;
+use crate::routes::streamed;
+
+/// How long to wait for the first delivery report from a peer that is not a gateway, before the
+/// route is marked as failed.
+const REPORT_WARNING_DELAY: Duration = Duration::from_secs(3);
+/// Delay before another attempt if a peer that is not a gateway ends the delivery report of a
+/// resent message without a result. Such a peer may have delivered every attempt, so retrying at
+/// once could flood it with duplicates.
+const RESEND_DELAY: Duration = Duration::from_secs(10);
+/// How long to wait, in addition to two round trips, for a peer that is not a gateway to reject the
+/// path.
+const PATH_CHECK_DELAY: Duration = Duration::from_millis(200);
+
+/// Pushes a route's messages to one address.
+pub(crate) struct PushSink {
+    pub(crate) route: Arc<WeidaRoute>,
+    pub(crate) pusher: Arc<Pusher>,
+    pub(crate) url: Arc<str>,
+    pub(crate) link: LinkState,
+    pub(crate) sink: SinkHandle,
+}
+
+impl PushSink {
+    /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let config = self.route.spec();
+        let mut encoder = MetadataEncoder::new(config);
+        let mut state = PushState::new(&self, config.sink_route().ack_on);
+        let mut link_states = self.link.subscribe();
+        let mut stopped = pin!(stop.cancelled());
+        let mut report_timer = pin!(sleep(REPORT_WARNING_DELAY));
+        let mut writing = pin!(Fuse::terminated());
+        let mut unconfirmed = FuturesUnordered::new();
+        let mut batch = Vec::new();
+        let (pusher, link) = (&*self.pusher, &self.link);
+        let confirm = |written: WrittenTransfer| Either::Left(written.confirm());
+        loop {
+            if writing.is_terminated() && unconfirmed.is_empty() {
+                if state.is_closed {
+                    return;
+                }
+                if state.expects_first_report() && !state.unsent.is_empty() {
+                    report_timer
+                        .as_mut()
+                        .reset(Instant::now() + REPORT_WARNING_DELAY);
+                }
+            }
+            while writing.is_terminated()
+                && let Some(push) = state.next_push(&mut encoder)
+            {
+                if push.delivery.envelope.body.is_some() {
+                    // A streamed body arrives at its source's pace, so write it concurrently. It
+                    // must not delay messages with other ordering keys.
+                    let sent = async move { push.write(pusher, link).await.confirm().await };
+                    unconfirmed.push(Either::Right(Box::pin(sent)));
+                    continue;
+                }
+                writing.set(push.write(pusher, link).fuse());
+                if let Some(written) = writing.as_mut().now_or_never() {
+                    state.record_written(&written);
+                    unconfirmed.push(confirm(written));
+                }
+            }
+            let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
+            let awaits_first_report = is_busy
+                && state.expects_first_report()
+                && (state.is_closed || !state.is_missing_reports);
+            let capacity = if writing.is_terminated() {
+                state.capacity()
+            } else {
+                0
+            };
+            tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                Some(first) = unconfirmed.next() => {
+                    let more = std::iter::from_fn(|| unconfirmed.next().now_or_never().flatten());
+                    state.complete(std::iter::once(first).chain(more));
+                }
+                Ok(()) = link_states.changed() => {
+                    let link_state = link_states.borrow_and_update().clone();
+                    state.link_changed(link_state, pusher.peers_have_capability());
+                }
+                written = &mut writing => {
+                    state.record_written(&written);
+                    unconfirmed.push(confirm(written));
+                }
+                () = &mut report_timer, if awaits_first_report => match state.is_closed {
+                    // The sink was closed by a reload. Its replacement resends the messages,
+                    // possibly with an `ack_on` that this peer supports.
+                    true => return,
+                    false => state.fail_for_missing_reports(),
+                },
+                taken = self.sink.recv_many(&mut batch, capacity), if !state.is_closed => {
+                    state.unsent.extend(batch.drain(..));
+                    if taken.is_none() {
+                        state.is_closed = true;
+                        state.return_unsent();
+                    }
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+        }
+    }
+}
+
+/// The state of a [`PushSink`] apart from its futures.
+struct PushState {
+    sink: Completer,
+    url: Arc<str>,
+    link: LinkState,
+    ack_on: AckOn,
+    unsent: VecDeque<Delivery>,
+    delivered: Vec<(DeliveryId, Outcome)>,
+    /// The ordering keys that have unconfirmed transfers.
+    keys: HashMap<u64, KeyTransfers>,
+    /// A random ID that distinguishes this sink's sequences from those of other sinks on the same
+    /// connection.
+    sender_id: u64,
+    is_connected: bool,
+    is_gateway: bool,
+    /// Whether the peer has had time to reject the path. Reset when the peer connects or fails a
+    /// message.
+    is_path_checked: bool,
+    /// Whether the peer has sent a delivery report on this connection.
+    has_reported: bool,
+    /// Whether the route is marked as failed because the peer sends no reports.
+    is_missing_reports: bool,
+    is_closed: bool,
+}
+
+/// The unconfirmed transfers of one ordering key.
+#[derive(Default)]
+struct KeyTransfers {
+    unconfirmed: usize,
+    next_number: u64,
+    /// Whether a message with a streamed body is in flight or in `waiting`. Such a message is sent
+    /// alone, to preserve the order.
+    has_streamed_body: bool,
+    /// Messages that are held back until all of this key's transfers are confirmed.
+    waiting: Vec<Delivery>,
+}
+
+impl PushState {
+    fn new(sink: &PushSink, ack_on: AckOn) -> Self {
+        Self {
+            sink: sink.sink.completer(),
+            url: Arc::clone(&sink.url),
+            link: sink.link.clone(),
+            ack_on,
+            unsent: VecDeque::new(),
+            delivered: Vec::new(),
+            keys: HashMap::new(),
+            sender_id: rand::random(),
+            is_connected: false,
+            is_gateway: false,
+            is_path_checked: false,
+            has_reported: false,
+            is_missing_reports: false,
+            is_closed: false,
+        }
+    }
+
+    const fn capacity(&self) -> usize {
+        match self.is_connected {
+            true => BATCH,
+            false => 0,
+        }
+    }
+
+    const fn expects_first_report(&self) -> bool {
+        report_level(self.ack_on).is_some()
+            && self.is_connected
+            && !self.is_gateway
+            && !self.has_reported
+    }
+
+    const fn record_written(&mut self, written: &WrittenTransfer) {
+        // An empty payload does not check the path, because only writing payload bytes reveals that
+        // the peer has stopped the stream.
+        self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
+    }
+
+    fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
+        self.is_connected = matches!(state, ConnectionState::Connected);
+        (
+            self.has_reported,
+            self.is_missing_reports,
+            self.is_path_checked,
+        ) = (false, false, false);
+        if self.is_connected {
+            self.is_gateway = is_gateway;
+            self.sink.set_preserves_order(is_gateway);
+        } else {
+            self.return_unsent();
+        }
+        self.sink.set_state(state);
+    }
+
+    fn fail_for_missing_reports(&mut self) {
+        self.is_missing_reports = true;
+        let reason = format!(
+            "the weida peer {} sends no delivery reports; make it report `{}`, or set \
+             ack_on = \"receipt\" (it may also be paused, or have no endpoint at this path)",
+            self.url, self.ack_on
+        );
+        self.sink.set_state(ConnectionState::Failed(reason.into()));
+    }
+
+    /// Encodes the next unsent message, and rejects those that cannot be encoded.
+    fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
+        loop {
+            let delivery = self.unsent.pop_front()?;
+            let is_streamed = delivery.envelope.body.is_some();
+            if self.is_gateway
+                && let Some(key) = self.keys.get_mut(&delivery.key)
+                && (is_streamed || key.has_streamed_body)
+            {
+                key.has_streamed_body = true;
+                key.waiting.push(delivery);
+                continue;
+            }
+            let mut encoded = match encoder.encode(&delivery.envelope) {
+                Ok(encoded) => encoded,
+                Err(failure) => {
+                    failure.complete(&self.sink, delivery.id, &self.url);
+                    continue;
+                }
+            };
+            let level = report_level(self.ack_on);
+            if let Some(level) = level {
+                let levels = [
+                    Acknowledgement::Accepted.into(),
+                    level.into(),
+                    REFUSED_LEVEL,
+                ];
+                let meta = encoded.meta.with_report(levels);
+                encoded.meta = meta.with_report_mode(ReportMode::FinalOnly);
+            }
+            let key = self.keys.entry(delivery.key).or_default();
+            if self.is_gateway {
+                let sequence = Sequence {
+                    id: self.sender_id ^ delivery.key,
+                    number: key.next_number,
+                };
+                encoded.set_ordering(delivery.key, level.map(|_| sequence));
+                key.next_number += 1;
+                key.has_streamed_body = is_streamed;
+            }
+            key.unconfirmed += 1;
+            let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
+            return Some(EncodedPush {
+                delivery,
+                encoded,
+                ack_on: self.ack_on,
+                to_gateway: self.is_gateway,
+                waits_for_path_check: !is_checked && !is_streamed,
+            });
+        }
+    }
+
+    fn complete(&mut self, results: impl Iterator<Item = Confirmation>) {
+        for Confirmation { id, key, result } in results {
+            match result {
+                Ok(outcome) => self.delivered.push((id, outcome)),
+                Err(failure) => {
+                    self.requeue_successors(key, &failure);
+                    failure.complete(&self.sink, id, &self.url);
+                }
+            }
+            if let Entry::Occupied(mut transfers) = self.keys.entry(key) {
+                transfers.get_mut().unconfirmed -= 1;
+                if transfers.get().unconfirmed == 0 {
+                    for delivery in transfers.remove().waiting.into_iter().rev() {
+                        self.unsent.push_front(delivery);
+                    }
+                }
+            }
+        }
+        if !self.delivered.is_empty() {
+            (self.has_reported, self.is_path_checked) = (true, true);
+            if std::mem::take(&mut self.is_missing_reports) {
+                self.sink.set_state(ConnectionState::Connected);
+            }
+            self.sink.complete(self.delivered.drain(..));
+        }
+    }
+
+    /// After a message with this ordering key has failed, returns to the route the unsent messages
+    /// that would otherwise overtake its resend.
+    fn requeue_successors(&mut self, key: u64, failure: &SendFailure) {
+        match failure {
+            SendFailure::Draining => {
+                self.link.set_draining(&self.url);
+                self.return_unsent();
+            }
+            SendFailure::Lost => self.return_unsent(),
+            SendFailure::Unavailable(_)
+            | SendFailure::Uncertain(_)
+            | SendFailure::Final(Outcome::Indeterminate, _) => {
+                self.is_path_checked = false;
+                let transfers = self.keys.get_mut(&key).into_iter();
+                let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
+                let mut ids: Vec<_> = waiting.map(|delivery| delivery.id).collect();
+                self.unsent.retain(|delivery| {
+                    ids.extend((delivery.key == key).then_some(delivery.id));
+                    delivery.key != key
+                });
+                self.sink
+                    .complete(ids.into_iter().map(|id| (id, Outcome::Unavailable)));
+            }
+            SendFailure::Final(..) => {}
+        }
+    }
+
+    fn return_unsent(&mut self) {
+        let waiting = self.keys.values_mut().flat_map(|key| key.waiting.drain(..));
+        let unsent = waiting.chain(self.unsent.drain(..));
+        self.sink
+            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
+    }
+}
+
+/// Returns the level for which to request a delivery report, or `None` if `ack_on` needs no report.
+const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
+    match ack_on {
+        AckOn::Sent | AckOn::Receipt | AckOn::Reply => None,
+        AckOn::Accepted => Some(Acknowledgement::Accepted),
+        AckOn::Stored => Some(Acknowledgement::Stored),
+        AckOn::Processed => Some(Acknowledgement::Processed),
+    }
+}
+
+/// A message that is ready to be written.
+struct EncodedPush {
+    delivery: Delivery,
+    encoded: EncodedMetadata,
+    ack_on: AckOn,
+    to_gateway: bool,
+    /// Whether to pause between the header and the payload, so that the peer can reject the path. A
+    /// peer does that by stopping the stream, which the sender cannot detect once the transport has
+    /// acknowledged the whole transfer.
+    waits_for_path_check: bool,
+}
+
+impl EncodedPush {
+    async fn write(self, pusher: &Pusher, link: &LinkState) -> WrittenTransfer {
+        let EncodedMetadata { meta, prefix } = self.encoded;
+        let envelope = &self.delivery.envelope;
+        let mut bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
+        let mut cursors = None;
+        let receipt = async {
+            let needs_capability = meta.needs_capability;
+            let mut transfer = match link.while_connected(pusher.open(meta)).await {
+                Ok(transfer) => transfer,
+                Err(Error::Unsupported) if needs_capability => {
+                    return Err(gateway_required_failure(envelope));
+                }
+                // Gateways accept every header that the encoder produces.
+                Err(Error::LimitExceeded(None))
+                    if !self.to_gateway && !envelope.headers.is_empty() =>
+                {
+                    let reason = "the frame header exceeds the peer's limit";
+                    return Err(SendFailure::dropped(DropCause::HeadersTooLarge, reason));
+                }
+                Err(error) => return Err(SendFailure::from_error(&error, None)),
+            };
+            cursors = transfer.cursors();
+            if self.waits_for_path_check {
+                let connections = pusher.connection_stats();
+                let transports = connections.iter().filter_map(|stats| stats.transport);
+                let rtt = transports.map(|transport| transport.path.rtt).max();
+                Box::pin(sleep(PATH_CHECK_DELAY + 2 * rtt.unwrap_or_default())).await;
+            }
+            let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+            if let (Ok(()), Some(body)) = (&written, &envelope.body) {
+                let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
+                let body_failure = |cause| match cause {
+                    DropCause::Expired => {
+                        SendFailure::Unavailable("the streamed body stalled".into())
+                    }
+                    cause => SendFailure::dropped(cause, "the streamed body was interrupted"),
+                };
+                written = streamed.map_err(body_failure)?;
+                bytes += body.bytes_read();
+            }
+            let stop = transfer.stop_reason();
+            let finished = written.and_then(|()| transfer.finish());
+            let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
+            finished.map_err(|error| match error {
+                // The peer cannot have received the whole message, but the message may have caused
+                // it to close the connection. Report it as lost, so that it counts toward
+                // `dead_letter.max_attempts`.
+                Error::ConnectionLost(_) if may_be_poison && stop.is_none() => SendFailure::Lost,
+                error => SendFailure::from_error(&error, stop),
+            })
+        };
+        WrittenTransfer {
+            receipt: receipt.await,
+            cursors,
+            bytes: bytes as u64,
+            id: self.delivery.id,
+            key: self.delivery.key,
+            is_resend: self.delivery.attempt > 0,
+            ack_on: self.ack_on,
+            to_gateway: self.to_gateway,
+        }
+    }
+}
+
+/// A transfer that has been written, or that failed while being written.
+struct WrittenTransfer {
+    receipt: Result<weida::Delivery, SendFailure>,
+    cursors: Option<Cursors>,
+    bytes: u64,
+    id: DeliveryId,
+    key: u64,
+    is_resend: bool,
+    ack_on: AckOn,
+    to_gateway: bool,
+}
+
+/// The result of a transfer.
+struct Confirmation {
+    id: DeliveryId,
+    key: u64,
+    result: Result<Outcome, SendFailure>,
+}
+
+impl WrittenTransfer {
+    /// Waits until the peer has confirmed the message, or can no longer do so on this connection.
+    async fn confirm(self) -> Confirmation {
+        let receipt = async {
+            let receipt = self.receipt?;
+            if self.ack_on == AckOn::Sent {
+                let (copies, dropped) = (1, 0);
+                return Ok(Outcome::Published { copies, dropped });
+            }
+            receipt.settled().await?;
+            Ok(Outcome::Receipt)
+        };
+        let result = match self.cursors.zip(report_level(self.ack_on)) {
+            Some((cursors, level)) => {
+                let report = PendingReport {
+                    cursors,
+                    level,
+                    bytes: self.bytes,
+                    from_gateway: self.to_gateway,
+                    is_resend: self.is_resend,
+                };
+                report.wait_for_result(receipt).await
+            }
+            None => receipt.await,
+        };
+        let result = result.map_err(|failure| match failure {
+            // A gateway holds messages while its own destination is down, and never closes a
+            // connection because of a message. So do not count this toward
+            // `dead_letter.max_attempts`, or an unstable link would dead-letter healthy messages.
+            SendFailure::Lost if self.to_gateway && self.is_resend => {
+                SendFailure::Unavailable("the connection was lost".into())
+            }
+            other => other,
+        });
+        let (id, key) = (self.id, self.key);
+        Confirmation { id, key, result }
+    }
+}
+
+/// The delivery report that a transfer requested.
+struct PendingReport {
+    cursors: Cursors,
+    level: Acknowledgement,
+    bytes: u64,
+    from_gateway: bool,
+    is_resend: bool,
+}
+
+impl PendingReport {
+    async fn wait_for_result(
+        mut self,
+        receipt: impl Future<Output = Result<Outcome, SendFailure>>,
+    ) -> Result<Outcome, SendFailure> {
+        let mut receipt = pin!(receipt.fuse());
+        while !self.has_reached(self.level) {
+            tokio::select! {
+                biased;
+                changed = self.cursors.changed() => if changed.is_none() {
+                    return self.result_at_end(receipt).await;
+                },
+                received = &mut receipt => match received {
+                    // A gateway stops the stream with the same code for every rejection. Keep
+                    // waiting, because its report has the actual reason.
+                    Err(SendFailure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
+                    Err(SendFailure::Lost) | Ok(_) => {}
+                    Err(failure) => return Err(failure),
+                },
+            }
+        }
+        Ok(match self.level {
+            Acknowledgement::Processed => Outcome::Processed,
+            Acknowledgement::Stored => Outcome::Stored,
+            _ => Outcome::Accepted,
+        })
+    }
+
+    /// Interprets a delivery report that ended without reaching the requested level.
+    async fn result_at_end(
+        &self,
+        receipt: impl Future<Output = Result<Outcome, SendFailure>>,
+    ) -> Result<Outcome, SendFailure> {
+        let is_accepted = self.has_reached(Acknowledgement::Accepted);
+        if self.from_gateway && is_accepted {
+            // The receiving gateway has delivered the message with the highest level that its own
+            // destination supports.
+            return Ok(Outcome::Accepted);
+        }
+        if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
+            return Err(SendFailure::from_code(code));
+        }
+        let delay = match (is_accepted, self.is_resend) {
+            // The peer has accepted the message, so never resend it on this connection.
+            (true, _) => Duration::MAX,
+            (false, true) => RESEND_DELAY,
+            (false, false) => Duration::ZERO,
+        };
+        let waiting = async {
+            tokio::select! {
+                biased;
+                Err(failure) = receipt => failure,
+                () = self.cursors.connection_lost() => SendFailure::Lost,
+            }
+        };
+        // Boxed because it is rare, and many reports are awaited at once.
+        if let Ok(failure) = Box::pin(timeout(delay, waiting)).await {
+            return Err(failure);
+        }
+        let reason = format!(
+            "the peer ended its delivery report without `{:?}`; make it report that level, or set \
+             ack_on = \"receipt\" (an older gateway does this if it cannot deliver)",
+            self.level
+        );
+        Err(match self.is_resend {
+            true => SendFailure::Uncertain(reason),
+            false => SendFailure::Final(Outcome::Indeterminate, reason),
+        })
+    }
+
+    fn has_reached(&self, level: Acknowledgement) -> bool {
+        self.cursors.offset(level.into()) == Some(self.bytes)
+    }
+}

@@ -1,0 +1,388 @@
+//! Reads the messages that weida peers push to one path, and sends delivery reports to those that
+//! request them. See `docs/wire-protocol.md#cursors` for reports, and
+//! `docs/wire-protocol.md#dispatch` for transport receipts.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
+use weida_bridge::adapter::RouteStats;
+use weida_bridge::metrics::RefusedCause;
+use weida_bridge::{Ack, AckAction, AckTag, Envelope, SourceHandle};
+
+use super::sequences::Sequences;
+use super::{BATCH, has_capacity};
+use crate::errors::{NOT_AUTHORIZED, TOO_LARGE, rejection_code};
+use crate::fair_queue::{FairQueue, ReadPermit, SenderKey};
+use crate::listener::acl::ListenerAcl;
+use crate::routes::headers::{self};
+use crate::routes::resync::ResyncQueries;
+use crate::routes::route::WeidaRoute;
+use crate::routes::source::inbound::{self, PayloadReader, ReadError, ReceivedTransfer};
+use crate::routes::source::report::{DeliveryReport, ReportQueue};
+use crate::routes::streamed;
+
+/// Maximum number of unread transfers that the source takes from the runtime while its route is
+/// full. Further transfers stay queued in their connections, which then count against the
+/// listener's limits even after they have closed.
+const MAX_UNREAD_WHILE_FULL: usize = 1024;
+/// Interval between checks for unread transfers of lost connections.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A puller, and the transfers that have been taken from it but not yet pushed into a route. It is
+/// kept across reloads.
+pub(crate) struct PullEndpoint {
+    puller: Puller,
+    /// Locked by the source that reads the endpoint.
+    queue: tokio::sync::Mutex<PullQueue>,
+    /// Cancelled when a newer source is waiting for `queue`.
+    superseded: Mutex<CancellationToken>,
+}
+
+struct PullQueue {
+    unread: FairQueue<SenderKey, (IncomingTransfer, Instant)>,
+    reader: PayloadReader<ReadPermit>,
+    sequences: Sequences<(ConnectionId, u64)>,
+    /// The route that received the earlier messages of `sequences`.
+    route: Weak<RouteStats>,
+}
+
+impl PullEndpoint {
+    pub(crate) fn new(puller: Puller) -> Self {
+        let queue = PullQueue {
+            unread: FairQueue::new(usize::MAX),
+            reader: PayloadReader::default(),
+            sequences: Sequences::default(),
+            route: Weak::new(),
+        };
+        Self {
+            puller,
+            queue: queue.into(),
+            superseded: Mutex::default(),
+        }
+    }
+
+    /// Signals the current source to release `queue`. Returns the token with which the next source
+    /// will signal the caller.
+    fn supersede(&self) -> CancellationToken {
+        let mut current = self.superseded.lock();
+        std::mem::take(&mut *current).cancel();
+        current.clone()
+    }
+}
+
+impl fmt::Debug for PullEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.puller.fmt(f)
+    }
+}
+
+/// Feeds a route from one path of one listener.
+pub(crate) struct PullSource {
+    pub(crate) route: Arc<WeidaRoute>,
+    pub(crate) puller: Arc<PullEndpoint>,
+    /// Maximum payload size, in bytes.
+    pub(crate) max_bytes: usize,
+    pub(crate) acl: ListenerAcl,
+    pub(crate) source: SourceHandle,
+}
+
+impl PullSource {
+    /// Accepts transfers until `stop` is cancelled.
+    ///
+    /// Transfers that have arrived by then are still read and reported in a background task, or
+    /// left to the next source.
+    /// [`DeliveryReports::finished`](weida_bridge::adapter::DeliveryReports::finished) waits for
+    /// that task.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let route = Arc::clone(&self.route);
+        let mut work = Box::pin(self.read_and_report(stop.clone()));
+        if stop.run_until_cancelled(&mut work).await.is_none() {
+            route.reports().spawn(work);
+        }
+    }
+
+    async fn read_and_report(self, stop: CancellationToken) {
+        let superseded = self.puller.supersede();
+        let mut source = PullReader {
+            route: &self.route,
+            acl: &self.acl,
+            puller: &self.puller.puller,
+            max_bytes: self.max_bytes,
+            handle: self.source,
+            reports: ReportQueue::new(self.route.reports()),
+            reporters: HashMap::new(),
+            next_tag: 0,
+            queries: ResyncQueries::default(),
+        };
+        let mut queue = self.puller.queue.lock().await;
+        let route = Arc::downgrade(self.route.stats());
+        if !std::mem::replace(&mut queue.route, route).ptr_eq(&queue.route) {
+            // Another route has taken over the path. The previous route may still reject messages,
+            // and later messages must not overtake their resends.
+            queue.sequences.interrupt_all();
+        }
+        source.read(&mut queue, &stop, &superseded).await;
+        drop(queue);
+        source.queries.refuse_oldest(0, &mut source.reports);
+        let PullReader {
+            mut handle,
+            mut reports,
+            mut reporters,
+            ..
+        } = source;
+        // Release the path now, so that a removed route does not keep it bound while it sends its
+        // last reports.
+        drop(self.puller);
+        let mut acks = Vec::new();
+        while !reporters.is_empty() || !reports.is_empty() {
+            tokio::select! {
+                () = handle.acks(&mut acks) => send_reports(&mut acks, &mut reporters, &mut reports),
+                Some(()) = reports.next() => {}
+            }
+        }
+    }
+}
+
+/// The reporter and the transfer size of each message that the route has not acknowledged yet.
+type Reporters = HashMap<AckTag, (Reporter, u64)>;
+
+fn send_reports(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue<'_>) {
+    for ack in acks.drain(..) {
+        let Some((reporter, bytes)) = reporters.remove(&ack.tag) else {
+            continue;
+        };
+        let report = match ack.action {
+            AckAction::Acknowledge => DeliveryReport::Acknowledged(ack.outcome.reached(), bytes),
+            AckAction::Reject => DeliveryReport::Refused(rejection_code(&ack.outcome)),
+            AckAction::Requeue => DeliveryReport::Refused(codes::CANCELED),
+        };
+        reports.send(reporter, report);
+    }
+}
+
+struct PullReader<'a, 'p> {
+    route: &'a WeidaRoute,
+    acl: &'a ListenerAcl,
+    puller: &'p Puller,
+    max_bytes: usize,
+    handle: SourceHandle,
+    reports: ReportQueue<'a>,
+    reporters: Reporters,
+    next_tag: AckTag,
+    queries: ResyncQueries,
+}
+
+impl PullReader<'_, '_> {
+    /// Reads until the source is stopped and the route has accepted everything that was read.
+    /// Leaves unread transfers behind only if a newer source takes over (`superseded`).
+    async fn read(
+        &mut self,
+        queue: &mut PullQueue,
+        stop: &CancellationToken,
+        superseded: &CancellationToken,
+    ) {
+        let (mut stopped, mut superseded) = (pin!(stop.cancelled()), pin!(superseded.cancelled()));
+        let (mut is_stopped, mut is_superseded) = (false, false);
+        let mut sweep = interval(SWEEP_INTERVAL);
+        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut acks = Vec::new();
+        loop {
+            if !is_superseded {
+                self.start_reads(queue);
+            }
+            let is_drained = queue.unread.is_empty() && queue.reader.is_empty();
+            if is_stopped && (is_superseded || is_drained) && self.handle.backlog() == 0 {
+                return;
+            }
+            let may_accept = !is_stopped && self.may_accept(queue);
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => {
+                    is_stopped = true;
+                    // Take the transfers that are already queued, because their senders may have
+                    // transport receipts for them.
+                    self.accept_queued(queue, usize::MAX, Instant::now());
+                }
+                () = &mut superseded, if is_stopped && !is_superseded => is_superseded = true,
+                () = self.handle.acks(&mut acks) => {
+                    send_reports(&mut acks, &mut self.reporters, &mut self.reports);
+                }
+                Some(()) = self.reports.next() => {}
+                Some(received) = queue.reader.next(), if !is_superseded => {
+                    self.push(queue, received);
+                }
+                count = self.queries.next_request() => {
+                    self.queries.answer(count, &mut self.reports);
+                }
+                _ = sweep.tick(), if !queue.unread.is_empty() || !self.queries.is_empty() => {
+                    self.queries.remove_lost();
+                    queue.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
+                }
+                transfer = self.puller.recv(), if may_accept => match transfer {
+                    Ok(transfer) => {
+                        let now = Instant::now();
+                        self.accept(queue, transfer, now);
+                        self.accept_queued(queue, BATCH - 1, now);
+                        tokio::task::coop::consume_budget().await;
+                    }
+                    Err(_closed) => is_stopped = true,
+                },
+            }
+        }
+    }
+
+    fn may_accept(&self, queue: &PullQueue) -> bool {
+        match has_capacity(&self.handle) {
+            true => !queue.unread.is_full(),
+            false => queue.unread.len() < MAX_UNREAD_WHILE_FULL,
+        }
+    }
+
+    fn accept_queued(&mut self, queue: &mut PullQueue, max: usize, now: Instant) {
+        for _ in 0..max {
+            if queue.unread.is_full() {
+                break;
+            }
+            let Some(Ok(transfer)) = self.puller.recv().now_or_never() else {
+                break;
+            };
+            self.accept(queue, transfer, now);
+        }
+    }
+
+    /// Queues a transfer for reading, unless the ACL denies its sender or it is out of sequence.
+    fn accept(&mut self, queue: &mut PullQueue, transfer: IncomingTransfer, now: Instant) {
+        let sequence = headers::sequence(transfer.meta());
+        let sequence = sequence.map(|s| ((transfer.connection(), s.id), s.number));
+        if !self.acl.may_publish(&transfer, self.puller.path()) {
+            if let Some((id, _)) = sequence {
+                queue.sequences.interrupt(id);
+            }
+            self.route
+                .stats()
+                .record_rejection(RefusedCause::NotAuthorized);
+            return self.refuse(&transfer, NOT_AUTHORIZED);
+        }
+        if let Some(known) = headers::resync_query(transfer.meta()) {
+            let (source, reports) = (&self.handle, &mut self.reports);
+            return self.queries.add((transfer, known), source, reports);
+        }
+        if sequence.is_some_and(|(id, number)| !queue.sequences.advance(id, number)) {
+            // An earlier message was rejected, and this one must not overtake its resend.
+            return self.refuse(&transfer, codes::CANCELED);
+        }
+        let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
+        queue.unread.push(sender, (transfer, now));
+    }
+
+    fn start_reads(&mut self, queue: &mut PullQueue) {
+        while has_capacity(&self.handle)
+            && !queue.reader.is_full()
+            && let Some((permit, (transfer, received_at))) = queue.unread.next()
+        {
+            if let Some((slot, bytes)) =
+                streamed::reserve_stream_permit(self.route, &transfer, self.max_bytes)
+            {
+                let mut envelope = headers::decode(transfer.meta(), received_at);
+                inbound::record_stats(self.route, &envelope);
+                let reporter = transfer.reporter();
+                envelope.set_body(streamed::read(slot, bytes, transfer));
+                self.push_to_route(envelope, reporter, bytes as u64);
+                continue;
+            }
+            let key = headers::ordering_key(transfer.meta());
+            let reader = &mut queue.reader;
+            if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)
+            {
+                self.push(queue, received);
+            }
+        }
+    }
+
+    fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<ReadPermit>) {
+        let ReceivedTransfer {
+            transfer,
+            envelope,
+            error,
+            bytes,
+            ..
+        } = received;
+        let sequence = headers::sequence(transfer.meta());
+        if let Some(id) = sequence.map(|sequence| (transfer.connection(), sequence.id)) {
+            if transfer.is_connection_lost() {
+                // The sender resends it on its next connection.
+                return;
+            }
+            if matches!(error, Some(ReadError::Incomplete | ReadError::Stalled)) {
+                queue.sequences.interrupt(id);
+            } else if queue.sequences.is_interrupted(id) {
+                return self.refuse(&transfer, codes::CANCELED);
+            }
+        }
+        let reporter = transfer.reporter();
+        let Some(error) = error else {
+            inbound::record_stats(self.route, &envelope);
+            return self.push_to_route(envelope, reporter, bytes);
+        };
+        error.record(self.route, self.acl, &transfer);
+        let code = match error {
+            ReadError::TooLarge => TOO_LARGE,
+            ReadError::Malformed => codes::REJECTED,
+            ReadError::Incomplete | ReadError::Stalled => codes::CANCELED,
+        };
+        match reporter {
+            Some(reporter) => self.reports.send(reporter, DeliveryReport::Refused(code)),
+            // Without a delivery report, the sender cannot be informed: it may already have its
+            // transport receipt. Let the route dead-letter or count the message instead.
+            None if code != codes::CANCELED => {
+                let handle = &mut self.handle;
+                handle.reject(None, envelope, error.cause(), error.reason());
+            }
+            None => {}
+        }
+        if error == ReadError::Stalled && queue.unread.is_full() {
+            self.evict(queue, &transfer);
+        }
+    }
+
+    /// Rejects the unread transfers of a stalled sender, which would otherwise block other senders.
+    fn evict(&mut self, queue: &mut PullQueue, stalled: &IncomingTransfer) {
+        let stalled = SenderKey::new(stalled.meta().peer, stalled.connection());
+        queue.unread.retain(|sender, (transfer, _)| {
+            if *sender == stalled {
+                self.route.stats().record_rejection(RefusedCause::Limit);
+                self.refuse(transfer, codes::LIMIT_EXCEEDED);
+            }
+            *sender != stalled
+        });
+    }
+
+    fn push_to_route(&mut self, mut envelope: Envelope, reporter: Option<Reporter>, bytes: u64) {
+        envelope.redeliverable = reporter.is_some();
+        let tag = reporter.map(|reporter| {
+            self.next_tag += 1;
+            self.reporters.insert(self.next_tag, (reporter, bytes));
+            self.next_tag
+        });
+        self.handle.push(tag, envelope);
+    }
+
+    fn refuse(&mut self, transfer: &IncomingTransfer, code: u64) {
+        if let Some(reporter) = transfer.reporter() {
+            self.reports.send(reporter, DeliveryReport::Refused(code));
+        }
+    }
+}
+
+/// Returns whether a transfer's connection has ended and its sender will send it again.
+fn is_abandoned(transfer: &IncomingTransfer) -> bool {
+    headers::sequence(transfer.meta()).is_some() && transfer.is_connection_lost()
+}

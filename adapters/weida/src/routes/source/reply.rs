@@ -1,0 +1,267 @@
+//! Passes the requests of weida peers to a route, and sends its replies back.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+use weida::{Acknowledgement, ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
+use weida_bridge::metrics::RefusedCause;
+use weida_bridge::{AckTag, Level, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
+
+use super::has_capacity;
+use crate::fair_queue::{FairQueue, ReadPermit, SenderKey};
+use crate::listener::acl::ListenerAcl;
+use crate::routes::headers::{EncodedMetadata, encode_reply, ordering_key};
+use crate::routes::reply_list;
+use crate::routes::route::WeidaRoute;
+use crate::routes::sink::write_payload;
+use crate::routes::source::inbound::{self, PayloadReader, ReceivedTransfer};
+
+/// How long a requester may take to read its reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves the requests at one path of one listener.
+pub(crate) struct ReplySource {
+    pub(crate) route: Arc<WeidaRoute>,
+    pub(crate) replier: Arc<Replier>,
+    /// Maximum payload size, in bytes.
+    pub(crate) max_bytes: usize,
+    pub(crate) acl: ListenerAcl,
+    pub(crate) source: SourceHandle,
+}
+
+impl ReplySource {
+    /// Accepts requests until `stop` is cancelled, then replies to those that it has accepted.
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let route = Arc::clone(&self.route);
+        let config = route.spec();
+        let max_pending = config.max_in_flight.min(config.max_pending_replies).max(1);
+        let mut unread = FairQueue::<SenderKey, IncomingRequest>::new(max_pending);
+        let mut reader = PayloadReader::default();
+        let mut pending = PendingRequests::default();
+        let mut replies = FuturesUnordered::new();
+        // The requests that may get more replies. The route's sink bounds their number.
+        let mut lists = FuturesUnordered::new();
+        let mut acks = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopped = false;
+        loop {
+            while pending.requests.len() + replies.len() < max_pending
+                && has_capacity(&self.source)
+                && !reader.is_full()
+                && let Some((permit, mut request)) = unread.next()
+            {
+                let (body, now) = (request.take_body(), Instant::now());
+                let key = ordering_key(body.meta());
+                let read = reader.start(body, key, self.max_bytes, now, (permit, request));
+                if let Some(received) = read {
+                    self.push(received, &mut pending).await;
+                }
+            }
+            let is_idle = unread.is_empty() && reader.is_empty() && pending.requests.is_empty();
+            if is_stopped && is_idle && replies.is_empty() && lists.is_empty() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                Some(open) = replies.next() => {
+                    if let Some((list, more)) = open {
+                        lists.push(continue_list(list, more, &stop));
+                    }
+                }
+                Some(()) = lists.next() => {}
+                () = self.source.acks(&mut acks) => {
+                    for ack in acks.drain(..) {
+                        let request = pending.requests.remove(&ack.tag);
+                        let reply = request.map(|request| send_reply(&route, request, ack.outcome));
+                        replies.extend(reply);
+                    }
+                }
+                Some(received) = reader.next() => self.push(received, &mut pending).await,
+                request = self.replier.accept(), if !is_stopped && !unread.is_full() => {
+                    match request {
+                        Ok(request) => self.accept(request, &mut unread).await,
+                        Err(_closed) => is_stopped = true,
+                    }
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+        }
+    }
+
+    /// Queues a request for reading, unless the ACL denies its sender or the sender has too many
+    /// queued.
+    async fn accept(
+        &self,
+        mut request: IncomingRequest,
+        unread: &mut FairQueue<SenderKey, IncomingRequest>,
+    ) {
+        let (cause, request) = if self.acl.may_publish(request.body(), self.replier.path()) {
+            let sender = SenderKey::new(request.meta().peer, request.connection());
+            let Err(request) = unread.try_push(sender, request) else {
+                return;
+            };
+            (RefusedCause::Limit, request)
+        } else {
+            (RefusedCause::NotAuthorized, request)
+        };
+        self.route.stats().record_rejection(cause);
+        request.refuse(ErrorCode::Rejected).await;
+    }
+
+    async fn push(
+        &mut self,
+        received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
+        pending: &mut PendingRequests,
+    ) {
+        let ((_permit, request), mut envelope) = (received.context, received.envelope);
+        if let Some(error) = received.error {
+            error.record(&self.route, &self.acl, &received.transfer);
+            return request.refuse(ErrorCode::Rejected).await;
+        }
+        envelope.accepts_several_replies = reply_list::accepts_several(request.meta());
+        inbound::record_stats(&self.route, &envelope);
+        pending.last_tag += 1;
+        pending.requests.insert(pending.last_tag, request);
+        self.source.push(Some(pending.last_tag), envelope);
+    }
+}
+
+/// The requests that were pushed into the route and are waiting for an outcome.
+#[derive(Default)]
+struct PendingRequests {
+    requests: HashMap<AckTag, IncomingRequest>,
+    last_tag: AckTag,
+}
+
+/// Sends the first reply. Returns the open list if more replies may follow.
+async fn send_reply(
+    route: &WeidaRoute,
+    request: IncomingRequest,
+    outcome: Outcome,
+) -> Option<(OutgoingTransfer, ReplyStream)> {
+    let more = match &outcome {
+        Outcome::Reply(first) => first.more.take(),
+        _ => None,
+    };
+    let send = async {
+        match outcome {
+            Outcome::Reply(first)
+                if (more.is_some() || first.failure.is_some())
+                    && reply_list::is_offered(request.meta()) =>
+            {
+                let mut list = request.reply(reply_list::header()).await?;
+                reply_list::write(&mut list, *first).await?;
+                match more {
+                    Some(more) => return Ok(Some((list, more))),
+                    None => drop(list.finish()?),
+                }
+            }
+            outcome => match reply(outcome) {
+                Ok((EncodedMetadata { meta, prefix }, payload)) => {
+                    let mut transfer = request.reply(meta).await?;
+                    write_payload(&mut transfer, prefix, payload).await?;
+                    drop(transfer.finish()?);
+                }
+                Err(code) => request.refuse(code).await,
+            },
+        }
+        Ok(None)
+    };
+    let sent = timeout(REPLY_TIMEOUT, send).await;
+    let sent = sent.unwrap_or(Err(weida::Error::Expired));
+    sent.unwrap_or_else(|error| {
+        debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
+        None
+    })
+}
+
+/// Appends the later replies to a list until they end or `stop` is cancelled, and finishes it.
+async fn continue_list(
+    mut list: OutgoingTransfer,
+    mut more: ReplyStream,
+    stop: &CancellationToken,
+) {
+    while let Some(Some(reply)) = stop.run_until_cancelled(more.next()).await {
+        let written = timeout(REPLY_TIMEOUT, reply_list::write(&mut list, *reply)).await;
+        if !matches!(written, Ok(Ok(()))) {
+            return;
+        }
+    }
+    // The requester may have stopped reading.
+    drop(list.finish());
+}
+
+/// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
+/// the acknowledgement level that the message reached.
+fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
+    if let Outcome::Reply(reply) = &outcome {
+        if reply.failure.is_none() {
+            return Ok((encode_reply(reply), reply.payload.clone()));
+        }
+    } else if let Some(level) = outcome.reached() {
+        let meta = TransferMeta::default().with_achieved(achieved(level));
+        return Ok((EncodedMetadata { meta, prefix: None }, Bytes::new()));
+    }
+    Err(match RequestFailure::of(&outcome) {
+        _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
+        RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
+        RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
+        RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
+    })
+}
+
+const fn achieved(level: Level) -> Acknowledgement {
+    match level {
+        Level::Sent | Level::Receipt => Acknowledgement::TransportReceipt,
+        Level::Accepted => Acknowledgement::Accepted,
+        Level::Stored => Acknowledgement::Stored,
+        Level::Processed => Acknowledgement::Processed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::{DropCause, Reply};
+
+    use super::*;
+
+    #[test]
+    fn failed_request_gets_the_matching_error_code() {
+        for (outcome, code) in [
+            (
+                Outcome::Dropped(DropCause::NoSubscriber),
+                ErrorCode::UnknownEndpoint,
+            ),
+            (
+                Outcome::Refused(Refusal::Unsupported),
+                ErrorCode::Unsupported,
+            ),
+            (
+                Outcome::Refused(Refusal::NotAuthorized),
+                ErrorCode::Rejected,
+            ),
+            (Outcome::Dropped(DropCause::QueueFull), ErrorCode::Rejected),
+            (Outcome::Indeterminate, ErrorCode::NoReply),
+            (Outcome::Expired, ErrorCode::NoReply),
+            (
+                Outcome::Reply(Box::new(Reply {
+                    failure: Some(RequestFailure::Rejected),
+                    ..Reply::default()
+                })),
+                ErrorCode::Rejected,
+            ),
+            (Outcome::Unavailable, ErrorCode::NoReply),
+        ] {
+            assert_eq!(reply(outcome).err(), Some(code));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! The source for routes that subscribe to a remote weida publisher. A *copy* is one published
+//! message, as this subscriber receives it.
+
+use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use weida::{IncomingTransfer, Subscriber};
+use weida_bridge::{Backoff, Resent, ResyncRequests, SourceHandle};
+use weida_core::Filter;
+
+use super::{BATCH, has_capacity};
+use crate::client::LinkState;
+use crate::routes::headers;
+use crate::routes::resync::send_requests;
+use crate::routes::route::WeidaRoute;
+use crate::routes::source::inbound::{self, PayloadReader, ReceivedTransfer};
+
+/// Maximum backlog of a full route while other routes read from the same publisher. Further copies
+/// are dropped for that route.
+const MAX_WAITING: usize = 16;
+
+/// One route that a shared subscriber feeds.
+pub(crate) struct SubscribedRoute {
+    pub(crate) route: Arc<WeidaRoute>,
+    pub(crate) filters: Vec<Filter>,
+    /// Each [`SubscribeSource`] forks this handle.
+    source: SourceHandle,
+    resync: ResyncRequests,
+}
+
+impl SubscribedRoute {
+    pub(crate) fn new(route: Arc<WeidaRoute>, filters: Vec<Filter>) -> Self {
+        let source = route.source();
+        Self {
+            resync: source.resync_requests(),
+            source,
+            route,
+            filters,
+        }
+    }
+}
+
+/// Reads the messages of one remote publisher for all routes that subscribe to it.
+///
+/// The routes share one subscriber with all their filters, so each copy is matched against each
+/// route's filters here. If there is only one route, reading pauses while it is full. With several
+/// routes, a full one drops its copies instead, so that it does not block the others.
+pub(crate) struct SubscribeSource {
+    pub(crate) subscriber: Arc<Subscriber>,
+    pub(crate) routes: Vec<Arc<SubscribedRoute>>,
+    pub(crate) link: LinkState,
+}
+
+impl SubscribeSource {
+    /// Accepts copies until `stop` is cancelled, then finishes those that it is reading.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let routes = self.routes.iter();
+        let requests = routes.map(|route| route.source.resync_requests());
+        let requests = send_requests(&self.subscriber, &self.link, requests.collect());
+        tokio::select! {
+            () = self.read(stop) => {}
+            () = requests => {}
+        }
+    }
+
+    async fn read(&self, stop: CancellationToken) {
+        let mut sources: Vec<_> = self
+            .routes
+            .iter()
+            .map(|subscribed| subscribed.source.fork())
+            .collect();
+        // Read up to the largest limit. Each route then rejects the messages that exceed its own
+        // limit.
+        let limits = self
+            .routes
+            .iter()
+            .map(|subscribed| subscribed.route.max_message_bytes());
+        let max_bytes = limits.max().unwrap_or(0);
+        let hasher = RandomState::new();
+        let mut reader = PayloadReader::default();
+        let mut link_states = self.link.subscribe();
+        let mut backoff = Backoff::default();
+        let mut stopped = pin!(stop.cancelled());
+        let mut is_stopped = false;
+        let is_shared = sources.len() > 1;
+        let may_read = |reader: &PayloadReader<()>, sources: &[SourceHandle]| {
+            !reader.is_full() && (is_shared || sources.iter().all(has_capacity))
+        };
+        while !is_stopped || !reader.is_empty() {
+            let accepts = !is_stopped && may_read(&reader, &sources);
+            tokio::select! {
+                biased;
+                () = &mut stopped, if !is_stopped => is_stopped = true,
+                () = flush_backlogs(&mut sources) => {}
+                Ok(()) = link_states.changed(), if !is_stopped => {
+                    let state = link_states.borrow_and_update().clone();
+                    sources.iter().for_each(|source| source.set_state(state.clone()));
+                }
+                Some(received) = reader.next() => self.push(&mut sources, &received),
+                first = next_copy(&self.subscriber, &mut backoff), if accepts => {
+                    let Some(first) = first else { continue };
+                    let queued = || self.subscriber.recv().now_or_never()?.ok();
+                    let now = Instant::now();
+                    let copies = std::iter::once(first).chain(std::iter::from_fn(queued));
+                    for copy in copies.take(BATCH) {
+                        let key = headers::ordering_key(copy.meta());
+                        let key = key.unwrap_or_else(|| hasher.hash_one(&copy.meta().topic));
+                        if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
+                            self.push(&mut sources, &received);
+                        }
+                        if !may_read(&reader, &sources) {
+                            break;
+                        }
+                    }
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// Pushes a copy into every route with a matching filter.
+    fn push(&self, sources: &mut [SourceHandle], received: &ReceivedTransfer<()>) {
+        let envelope = &received.envelope;
+        for (subscribed, source) in self.routes.iter().zip(sources) {
+            let topic = envelope.topic.as_str();
+            if !subscribed
+                .filters
+                .iter()
+                .any(|filter| filter.matches(topic))
+            {
+                continue;
+            }
+            // Another subscriber has asked for this value, and the route already had it.
+            if Resent::of(envelope).is_some() && subscribed.resync.count() == 0 {
+                continue;
+            }
+            inbound::record_stats(&subscribed.route, envelope);
+            match received.error {
+                None => source.push(None, envelope.clone()),
+                Some(error) => source.reject(None, envelope.clone(), error.cause(), error.reason()),
+            }
+        }
+    }
+}
+
+/// Moves the backlogs into their routes, and waits until one of them has made progress.
+async fn flush_backlogs(sources: &mut [SourceHandle]) {
+    let is_shared = sources.len() > 1;
+    poll_fn(|cx| {
+        let mut progress = Poll::Pending;
+        for source in sources.iter_mut().filter(|source| source.backlog() > 0) {
+            if source.poll_acks(cx, &mut Vec::new()).is_ready() {
+                progress = Poll::Ready(());
+            }
+            if is_shared && source.backlog() > MAX_WAITING {
+                source.shed(MAX_WAITING);
+            }
+        }
+        progress
+    })
+    .await;
+}
+
+/// Returns the next copy, or `None` after a backoff if the subscription has failed.
+async fn next_copy(subscriber: &Subscriber, backoff: &mut Backoff) -> Option<IncomingTransfer> {
+    match subscriber.recv().await {
+        Ok(transfer) => {
+            backoff.reset();
+            Some(transfer)
+        }
+        Err(error) => {
+            warn!(code = "WEI003", err = %error, "subscription to weida publisher lost");
+            let wait = backoff.next(&mut rand::rng());
+            tokio::time::sleep(wait).await;
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a publisher closes the connection over its filter limit, the source backs off and can
+    /// receive from another one.
+    #[tokio::test]
+    async fn source_continues_after_a_failed_subscription() {
+        let publisher = async |max_subscriptions| {
+            let mut config = weida::RuntimeConfig::default();
+            config.limits.max_subscriptions = max_subscriptions;
+            let runtime = weida::Runtime::new(config).unwrap();
+            let listener = runtime.listener();
+            let publisher = listener.publisher("/md").unwrap();
+            let identity = weida::Identity::generate().unwrap();
+            let key = identity.fingerprint().unwrap();
+            let any = ([127, 0, 0, 1], 0).into();
+            let binding = listener.bind_quic(any, identity).await.unwrap();
+            let url = format!("weida://{key}@{}/md", binding.local_addr());
+            (publisher, binding, url)
+        };
+        let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
+        let subscriber = runtime.subscriber(weida::Trust::by_address());
+        let (_strict, _binding, url) = publisher(1).await;
+        subscriber.subscribe("t.a").await.unwrap();
+        subscriber.connect(&url).await.unwrap();
+        let mut backoff = Backoff::default();
+        // This exceeds the publisher's limit, so it closes the connection whether or not the call
+        // succeeds.
+        let _written: Result<(), weida::Error> = subscriber.subscribe("t.b").await;
+        assert!(next_copy(&subscriber, &mut backoff).await.is_none());
+        assert!(subscriber.disconnect(&url));
+
+        let (lenient, _binding, url) = publisher(2).await;
+        let _known: Result<(), weida::Error> = subscriber.subscribe("t.b").await;
+        subscriber.connect(&url).await.unwrap();
+        while lenient.filter_count() < 2 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(lenient.publish("t.b", "again").unwrap(), 1);
+        let copy = next_copy(&subscriber, &mut backoff).await.unwrap();
+        assert_eq!(copy.collect(16).await.unwrap(), b"again");
+    }
+}

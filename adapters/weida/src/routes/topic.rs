@@ -1,0 +1,67 @@
+//! The topic of a message at a weida destination.
+
+use std::borrow::Cow;
+
+use weida_bridge::adapter::RouteSpec;
+use weida_bridge::{DropCause, Envelope, ReservedNames};
+use weida_core::topic::MAX_TOPIC_BYTES;
+
+use crate::errors::SendFailure;
+
+/// MQTT's longest topic, with every byte escaped.
+pub(crate) const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
+
+/// Returns the topic that a route gives a message at its weida destination.
+pub(crate) fn destination_topic(
+    config: &RouteSpec,
+    envelope: &Envelope,
+) -> Result<String, SendFailure> {
+    let route = &config.route;
+    let topic = route
+        .destination_name(envelope, &ReservedNames::NONE)
+        .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
+    let limit = MAX_WRAPPED_TOPIC_BYTES;
+    if topic.len() > limit {
+        let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
+        return Err(SendFailure::dropped(DropCause::NameTooLong, reason));
+    }
+    Ok(topic)
+}
+
+/// Shortens a topic to fit the frame header, where a publisher matches it against its subscribers'
+/// filters. Segments that do not fit are replaced by `%`, so that wildcards still match them.
+pub(crate) fn shorten(topic: &str) -> Cow<'_, str> {
+    if topic.len() <= MAX_TOPIC_BYTES {
+        return topic.into();
+    }
+    let mut segments_left = topic.split('.').count();
+    let mut short = String::new();
+    for segment in topic.split('.') {
+        segments_left -= 1;
+        let reserved = (2 * segments_left).min(MAX_TOPIC_BYTES / 2);
+        let fits = short.len() + segment.len() + reserved <= MAX_TOPIC_BYTES;
+        short.push_str(if fits { segment } else { "%" });
+        if segments_left == 0 || short.len() >= MAX_TOPIC_BYTES - 1 {
+            break;
+        }
+        short.push('.');
+    }
+    short.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortened_topic_fits_and_matches_wildcard_filters() {
+        let long = "x".repeat(300);
+        assert_eq!(shorten(&format!("plant.{long}.temp")), "plant.%.temp");
+        for topic in [long, "ab.".repeat(200), ".".repeat(600), "ä.".repeat(90)] {
+            assert!(shorten(&topic).len() <= MAX_TOPIC_BYTES, "{topic}");
+        }
+        assert!(shorten(&"ab.".repeat(200)).starts_with("ab.ab.ab."));
+        let fits = "a.".repeat(128);
+        assert_eq!(shorten(&fits), fits);
+    }
+}

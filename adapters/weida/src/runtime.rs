@@ -1,0 +1,74 @@
+//! The weida runtime, with the gateway's identity and trust list.
+
+use std::sync::{Arc, OnceLock};
+
+use tokio_util::sync::CancellationToken;
+use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
+use weida_bridge::ComponentContext;
+use weida_bridge::adapter::{ComponentError, DrainPhases};
+use weida_bridge::config::{IdentitySettings, TrustEntry};
+
+/// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
+/// each other.
+const CAPABILITY: u64 = 0x7767_0001;
+
+/// The runtime and the state that all configurations of the component share.
+pub(crate) struct RuntimeContext {
+    pub(crate) runtime: Runtime,
+    pub(crate) identity: Identity,
+    pub(crate) trust: TrustSource,
+    pub(crate) phases: Arc<DrainPhases>,
+    /// Stops the sources.
+    pub(crate) stop_sources: CancellationToken,
+    /// Stops the sinks and the outgoing connections.
+    pub(crate) stop_sinks: CancellationToken,
+}
+
+impl RuntimeContext {
+    pub(crate) fn new(
+        settings: &IdentitySettings,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let phases = cx.shared::<DrainPhases>();
+        Ok(Self {
+            runtime: Runtime::new(RuntimeConfig {
+                // Send transport receipts (QUIC's acknowledgements of streams) without delay. A
+                // route's source is acknowledged only after the receipt, and on an ordered route
+                // the next message waits for it too.
+                prompt_receipts: true,
+                private_capability: Some(CAPABILITY),
+                ..RuntimeConfig::default()
+            })?,
+            identity: match cx.shared::<OnceLock<Identity>>().get() {
+                Some(identity) => identity.clone(),
+                None => load_identity(settings)?,
+            },
+            trust: TrustSource::external(trust(settings)),
+            stop_sources: phases.sources_token(),
+            stop_sinks: CancellationToken::new(),
+            phases,
+        })
+    }
+
+    pub(crate) fn client_tls(&self) -> ClientTls {
+        ClientTls::new(self.trust.clone()).with_identity(self.identity.clone())
+    }
+}
+
+/// Reads the identity, for a process that has not loaded it at startup.
+fn load_identity(settings: &IdentitySettings) -> Result<Identity, weida::Error> {
+    let identity = match &settings.cert_file {
+        Some(chain) => Identity::from_pem_files(chain, &settings.key_file),
+        None => Identity::from_pem_file(&settings.key_file),
+    };
+    identity.fingerprint()?;
+    Ok(identity)
+}
+
+pub(crate) fn trust(settings: &IdentitySettings) -> Trust {
+    let entries = settings.trust.iter();
+    entries.fold(Trust::by_address(), |trust, entry| match entry {
+        TrustEntry::Pin(key) => trust.and_pin(*key),
+        TrustEntry::Anchors(file) => trust.and_anchor_file(file),
+    })
+}
