@@ -8,13 +8,11 @@ use weida_bridge::config::{
     Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
 };
 use weida_bridge::{Adapter, RouteId, report};
+use weida_broker::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
 
 const FILTER_SYNTAX: &str =
     "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
-
-/// Maximum length of the name of a durable subscription.
-pub(crate) const MAX_SUBSCRIPTION_NAME_BYTES: usize = 128;
 
 /// An adapter with the keys of this module. It lets the lower layers read a `ComponentSpec`.
 pub(crate) trait WeidaConfig:
@@ -105,11 +103,6 @@ pub(crate) enum SinkPattern {
     /// Peers register durable subscriptions at the gateway's path. The gateway stores each message
     /// until all matching subscriptions have acknowledged it.
     Subscriptions,
-}
-
-/// Returns whether `name` can name a durable subscription.
-pub(crate) fn is_subscription_name(name: &str) -> bool {
-    (1..=MAX_SUBSCRIPTION_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 fn is_url(address: &str) -> bool {

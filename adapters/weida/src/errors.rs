@@ -3,10 +3,11 @@
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
+use weida_broker::ReadError;
 
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
 // to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).
-pub(crate) const TOO_LARGE: u64 = 64;
+const TOO_LARGE: u64 = ReadError::TooLarge.code();
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;
 const EXPIRED: u64 = 67;

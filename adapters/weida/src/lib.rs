@@ -19,7 +19,6 @@ mod adapter;
 mod client;
 mod config;
 mod errors;
-mod fair_queue;
 mod listener;
 pub mod metrics;
 mod routes;

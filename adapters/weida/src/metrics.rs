@@ -69,14 +69,14 @@ pub(crate) const WATCHED: &[WatchedCounter] = &[
 
 /// A counter that mirrors a running total in `T`. It adds increments, because the metric series can
 /// outlive a `T` whose total restarts at 0.
-struct MirroredCounter<T> {
+pub(crate) struct MirroredCounter<T> {
     counter: Counter,
     read: fn(&T) -> u64,
     last: AtomicU64,
 }
 
 impl<T> MirroredCounter<T> {
-    fn new(
+    pub(crate) fn new(
         scope: &MetricsScope,
         metric: &Metric,
         labels: &[(&'static str, &str)],
@@ -89,7 +89,7 @@ impl<T> MirroredCounter<T> {
         }
     }
 
-    fn refresh(&self, source: &T) {
+    pub(crate) fn refresh(&self, source: &T) {
         let total = (self.read)(source);
         let last = self.last.fetch_max(total, Ordering::Relaxed);
         self.counter.inc_by(total.saturating_sub(last));

@@ -10,6 +10,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-core", &[]),
     ("weida-protocol", &["weida-core"]),
     ("weida", &["weida-core", "weida-protocol"]),
+    ("weida-broker", &["weida-core", "weida"]),
     ("weida-bridge", &["weida-core"]),
     ("weida-store", &[]),
     ("weida-net", &["weida-bridge"]),
@@ -22,7 +23,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-http", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-zmq", &["weida-core", "weida-bridge"]),
     // The only adapter that may depend on the runtime.
-    ("weida-adapter", &["weida-core", "weida", "weida-bridge"]),
+    (
+        "weida-adapter",
+        &["weida-core", "weida", "weida-bridge", "weida-broker"],
+    ),
     (
         "weida-gateway",
         &[

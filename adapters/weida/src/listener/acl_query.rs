@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida::{ErrorCode, IncomingRequest, Replier, TransferMeta};
+use weida_broker::transfer::{FairQueue, SenderKey};
 use weida_core::Filter;
 
-use crate::fair_queue::{FairQueue, SenderKey};
 use crate::listener::acl::ListenerAcl;
 
 /// Maximum size of a query, which is enough for the longest path and filter.
@@ -47,7 +47,7 @@ impl AclQueryServer {
         let mut queue = FairQueue::new(MAX_CONCURRENT);
         loop {
             while replies.len() < MAX_CONCURRENT
-                && let Some((permit, request)) = queue.next()
+                && let Some((permit, request)) = queue.pop()
             {
                 let (acl, publish_paths) = (self.acl.clone(), self.publish_paths.load_full());
                 replies.spawn(async move {

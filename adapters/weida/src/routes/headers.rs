@@ -6,6 +6,7 @@
 //! gateways receive the message. `docs/decisions/0046-between-gateways.md` specifies both formats.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,10 @@ use weida_bridge::adapter::RouteSpec;
 use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
 use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderType, Headers, Reply, SessionRef, Topic, Trace, Via,
-    WEIDA,
+    DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
+    Via, WEIDA,
 };
+use weida_broker::{Codec, Outgoing, RefusalAction, Sequence};
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 
@@ -49,15 +51,6 @@ const MAX_FRAME_HEADERS: usize = 32;
 /// The space left in a 16 KiB frame header if all its other fields are at their maximum.
 const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
 pub(crate) const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_HEADERS_BYTES + (64 << 10);
-
-/// The position of a transfer among those of one push sink and ordering key.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Sequence {
-    /// Identifies the sending sink and the ordering key.
-    pub(crate) id: u64,
-    /// Counts from 0, and restarts when the ordering key has no unconfirmed transfer.
-    pub(crate) number: u64,
-}
 
 /// A frame header, and the wrapped metadata that precedes the payload, if any.
 #[derive(Debug)]
@@ -138,11 +131,86 @@ impl<'a> MetadataEncoder<'a> {
     }
 }
 
-/// Encodes the metadata of a message in a queue, which already has its destination topic.
-pub(crate) fn encode_queued(envelope: &Envelope) -> EncodedMetadata {
-    let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
-    let origin = encode_origin(&envelope.via, listener(&envelope.session));
-    encode(envelope, topic.map(str::to_owned), origin)
+/// The wire format of envelopes, for queues and for reading transfers.
+pub(crate) struct EnvelopeCodec;
+
+impl Codec for EnvelopeCodec {
+    type Message = Envelope;
+
+    fn topic(envelope: &Envelope) -> Cow<'_, str> {
+        shorten(envelope.topic.as_str())
+    }
+
+    fn size(envelope: &Envelope) -> u32 {
+        let size =
+            envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes();
+        u32::try_from(size).unwrap_or(u32::MAX)
+    }
+
+    fn received_at(envelope: &Envelope) -> Instant {
+        envelope.received_at
+    }
+
+    fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
+        decode(meta, now)
+    }
+
+    fn set_payload(envelope: &mut Envelope, meta: &IncomingMeta, bytes: Bytes) -> Option<usize> {
+        set_payload(envelope, meta, bytes).map(|()| envelope.payload.len())
+    }
+
+    /// Encodes a message in a queue, which already has its destination topic.
+    fn encode(envelope: &Envelope, is_gateway: bool, hasher: &RandomState) -> Option<Outgoing> {
+        let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
+        let origin = encode_origin(&envelope.via, listener(&envelope.session));
+        let mut encoded = encode(envelope, topic.map(str::to_owned), origin);
+        if is_gateway {
+            let key = envelope.ordering_key.as_deref();
+            let key = key.unwrap_or_else(|| envelope.topic.as_str().as_bytes());
+            encoded.set_ordering(hasher.hash_one(key), None);
+        } else if encoded.meta.needs_capability {
+            return None;
+        }
+        Some(Outgoing {
+            meta: encoded.meta,
+            prefix: encoded.prefix,
+            payload: envelope.payload.clone(),
+        })
+    }
+
+    fn is_expired(envelope: &Envelope, now: Instant) -> bool {
+        envelope.is_expired(now)
+    }
+
+    fn has_headers(envelope: &Envelope) -> bool {
+        !envelope.headers.is_empty()
+    }
+
+    fn max_prefix_bytes(meta: &IncomingMeta) -> usize {
+        max_prefix_bytes(meta)
+    }
+
+    fn ordering_key(meta: &IncomingMeta) -> Option<u64> {
+        ordering_key(meta)
+    }
+
+    fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
+        sequence(meta)
+    }
+
+    fn refusal_action(code: u64) -> RefusalAction {
+        match SendFailure::from_code(code) {
+            SendFailure::Final(Outcome::Refused(_) | Outcome::Dropped(_), _) => {
+                RefusalAction::DeadLetter
+            }
+            SendFailure::Final(Outcome::Expired, _) => RefusalAction::Discard,
+            SendFailure::Final(..)
+            | SendFailure::Unavailable(_)
+            | SendFailure::Uncertain(_)
+            | SendFailure::Draining
+            | SendFailure::Lost => RefusalAction::Release,
+        }
+    }
 }
 
 fn encode(

@@ -1,135 +1,262 @@
-//! Durable queues and durable subscriptions at a weida path. See `docs/queues.md`, and
+//! Runs the queues of [`weida_broker`] that routes fill. See `docs/queues.md`, and
 //! `docs/decisions/0060-durable-queues.md` for the design.
 //!
-//! ```text
-//! routes ─▶ sink ──────┐                          ┌─▶ consumer (one task each)
-//!                      ├─▶ state (index, groups) ─┤
-//! peers ──▶ producers ─┘          │               └─▶ a route's dead letters
-//!                              storage
-//! ```
-//!
-//! A queue stores each message once, in a *log*. A *group* is a position in that log: a plain queue
-//! has one, which all its consumers share, and each durable subscription has its own. `endpoint`
-//! serves the paths on one listener, and `registry` starts and stops all of this on a reload.
+//! Each reload starts and stops queues and their endpoints. A queue and its consumers are not
+//! disturbed as long as any route fills it.
 
 mod admin;
-mod consumer;
-mod endpoint;
-mod producers;
-mod registration;
-mod registry;
+mod host;
 mod sink;
-mod state;
-mod storage;
 mod store;
 
-use std::collections::VecDeque;
-use std::future::pending;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::Instant;
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida_bridge::{Envelope, Level};
+use weida_bridge::adapter::{ComponentError, ComponentSpec, QueueControl, QueueStorage, Queues};
+use weida_bridge::engine::SpoolContents;
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
+use weida_broker::{QueueKind, QueueLimits};
 
 use self::admin::QueueMetrics;
-pub(crate) use self::registry::{ActiveQueues, QueueChanges};
-use self::state::{OfferError, QueueState};
-use self::store::QueueStore;
+use self::host::QueueHost;
+use self::sink::QueueSink;
+use self::store::GatewayStore;
+use crate::config::{SinkConfig, SinkPattern, WeidaConfig, is_inlet};
+use crate::listener::Listener;
+use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
+use crate::runtime::RuntimeContext;
 
-/// One configured path with its messages.
-struct Queue {
-    path: Arc<str>,
-    /// Whether the path registers durable subscriptions, instead of being a queue itself.
-    has_subscriptions: bool,
-    store: QueueStore,
-    state: Mutex<QueueState>,
-    /// The routes that fill the queue. The first one keeps its dead letters.
-    routes: Mutex<Vec<Arc<WeidaRoute>>>,
-    /// Resolves the [`Commit`] of the messages that wait to be written. Locked after `state`.
-    next_commit: Mutex<watch::Sender<Option<bool>>>,
-    has_appends: Notify,
-    /// Signals rows to remove or subscriptions to save.
-    has_changes: Notify,
-    /// Signals that a message that was refused may be accepted now.
-    room: watch::Sender<()>,
-    /// Signals that a subscription was added or removed.
-    subscriptions: watch::Sender<()>,
-    /// Cancelled once the state has been read from the store.
-    loaded: CancellationToken,
-    /// Bounds the messages that are in memory to be dead-lettered.
-    dead_letter_permits: Semaphore,
-    metrics: QueueMetrics,
-}
+type Queue = weida_broker::Queue<EnvelopeCodec>;
 
 /// Keeps a queue running. Its sinks and endpoints each hold one.
 struct QueueLease {
     queue: Arc<Queue>,
+    store: Arc<GatewayStore>,
+    metrics: QueueMetrics,
     _running: DropGuard,
 }
 
-/// Becomes `Some(true)` when a message is synced, or `Some(false)` if the store rejected it.
-type Commit = watch::Receiver<Option<bool>>;
+/// The queues of the next configuration.
+pub(crate) struct QueueChanges {
+    /// By the name of their spool.
+    queues: BTreeMap<RouteId, QueueConfig>,
+    metrics: MetricsScope,
+    listed: Arc<Queues>,
+}
 
-impl Queue {
-    /// Changes the state, and wakes the tasks that then have work.
-    fn update<T>(&self, change: impl FnOnce(&mut QueueState, Instant) -> T) -> T {
-        let mut state = self.state.lock();
-        let result = change(&mut state, Instant::now());
-        if state.has_changes() {
-            self.has_changes.notify_one();
-        }
-        if state.take_has_room() {
-            self.room.send_replace(());
-        }
-        result
-    }
+struct QueueConfig {
+    path: Arc<str>,
+    kind: QueueKind,
+    /// The routes that fill the queue, in file order. There is at least one.
+    routes: Vec<(Arc<WeidaRoute>, SinkConfig)>,
+    inlet: Option<Arc<WeidaRoute>>,
+    /// The sinks of the routes that are new or changed.
+    sinks: Vec<(Arc<WeidaRoute>, SinkHandle)>,
+}
 
-    /// Adds a message whose topic is in weida syntax. With `may_exceed`, a full queue accepts it
-    /// too, so the caller must bound such messages.
-    fn offer(&self, envelope: Arc<Envelope>, may_exceed: bool) -> Result<Commit, OfferError> {
-        self.update(|state, now| {
-            state.offer(envelope, may_exceed, now)?;
-            self.has_appends.notify_one();
-            Ok(self.next_commit.lock().subscribe())
+impl QueueChanges {
+    pub(crate) fn prepare(
+        spec: &ComponentSpec<impl WeidaConfig>,
+        rebuilt_routes: &HashSet<RouteId>,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let mut queues = BTreeMap::new();
+        for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
+            let (path, route) = (&sink.config.weida, &WeidaRoute::new(&sink.spec, cx)?);
+            // The two patterns interpret stored messages differently, so they never share a spool.
+            let (kind, prefix) = match sink.config.pattern() == SinkPattern::Subscriptions {
+                true => (QueueKind::Subscriptions, "subscriptions"),
+                false => (QueueKind::Shared, "queue"),
+            };
+            let config = queues.entry(RouteId::new(&format!("{prefix}:{path}")));
+            let config = config.or_insert_with(|| QueueConfig {
+                path: path.as_str().into(),
+                kind,
+                routes: Vec::new(),
+                inlet: None,
+                sinks: Vec::new(),
+            });
+            config.routes.push((Arc::clone(route), sink.config.clone()));
+            if is_inlet(spec, route.id()) {
+                config.inlet = Some(Arc::clone(route));
+            }
+            if rebuilt_routes.contains(route.id()) {
+                config.sinks.push((Arc::clone(route), cx.sink(route.id())?));
+            }
+        }
+        if !queues.is_empty() && !cx.routes.can_store_queues() {
+            return Err(ComponentError::new("a queue needs the gateway's store"));
+        }
+        Ok(Self {
+            queues,
+            metrics: cx.metrics.clone(),
+            listed: cx.shared(),
         })
     }
+}
 
-    /// Returns the level that a committed message has reached.
-    fn level(&self) -> Level {
-        match self.store.0.is_durable() {
-            true => Level::Stored,
-            false => Level::Accepted,
+impl QueueConfig {
+    /// Returns the limits. Each comes from the first route that sets it.
+    fn limits(&self) -> QueueLimits {
+        let sinks = || self.routes.iter().map(|(_, sink)| sink);
+        let settings = self.routes[0].0.settings();
+        let max_messages = sinks().find_map(|sink| sink.max_messages);
+        let max_bytes = sinks().find_map(|sink| sink.max_bytes);
+        let max_subscriptions = sinks().find_map(|sink| sink.max_subscriptions);
+        let expiry = sinks().find_map(|sink| sink.subscription_expiry);
+        let default = QueueLimits::default();
+        QueueLimits {
+            max_messages: max_messages.map_or(default.max_messages, |count| count.get() as u64),
+            max_bytes: max_bytes.map_or(default.max_bytes, |size| size.as_u64()),
+            max_subscriptions: max_subscriptions.map_or(default.max_subscriptions, |max| max.get()),
+            expiry: expiry.map_or(default.expiry, |time| time.get()),
+            max_attempts: settings.max_attempts,
+            backoff: settings.backoff,
         }
     }
 }
 
-/// Messages that wait for their commits, in the order in which they were offered.
-struct Uncommitted<T>(VecDeque<(Commit, T)>);
+/// The queues of the active configuration, and of earlier ones.
+#[derive(Default)]
+pub(crate) struct ActiveQueues(HashMap<RouteId, ActiveQueue>);
 
-impl<T> Uncommitted<T> {
-    const fn new() -> Self {
-        Self(VecDeque::new())
+struct ActiveQueue {
+    lease: Weak<QueueLease>,
+    /// Cancelled when the queue has stopped using the store.
+    ended: CancellationToken,
+    /// By listener. Dropping a sender stops its endpoint.
+    endpoints: HashMap<String, watch::Sender<QueueHost>>,
+}
+
+impl ActiveQueues {
+    /// Applies `changes`: binds the new paths, and appends the new tasks to `tasks`.
+    pub(crate) fn apply(
+        &mut self,
+        changes: QueueChanges,
+        table: &dyn RouteTable,
+        listeners: &[Listener],
+        context: &RuntimeContext,
+        tasks: &mut Vec<BoxFuture<'static, ()>>,
+    ) {
+        // The removed routes of a queue keep it running until they have drained.
+        self.0.retain(|name, active| {
+            let has_listener = |name: &str| listeners.iter().any(|new| new.name() == name);
+            let is_configured = changes.queues.contains_key(name);
+            active
+                .endpoints
+                .retain(|listener, _| is_configured && has_listener(listener));
+            !active.ended.is_cancelled()
+        });
+        let mut listed = Vec::new();
+        for (name, config) in changes.queues {
+            let running = self.0.get(&name).and_then(|active| active.lease.upgrade());
+            let lease = running.or_else(|| {
+                let storage = table.open_queue(&name)?;
+                Some(self.start(&name, &config, storage, &changes.metrics, tasks))
+            });
+            let Some(lease) = lease else { continue };
+            let first = config.inlet.as_ref().unwrap_or(&config.routes[0].0);
+            lease.queue.set_limits(config.limits());
+            lease
+                .store
+                .storage
+                .set_tenant(first.spec().route.tenant.as_ref());
+            *lease.store.routes.lock() =
+                Vec::from_iter(config.routes.iter().map(|(route, _)| Arc::clone(route)));
+            listed.push(Arc::downgrade(&lease) as Weak<dyn QueueControl>);
+            let Some(active) = self.0.get_mut(&name) else {
+                continue;
+            };
+            for listener in listeners {
+                let next = QueueHost {
+                    listener: listener.clone(),
+                    route: Arc::clone(first),
+                    inlet: config.inlet.clone(),
+                    stop_sources: context.stop_sources.clone(),
+                };
+                if let Some(hosts) = active.endpoints.get(listener.name()) {
+                    hosts.send_replace(next);
+                } else if let Some(acceptor) = listener.acceptor(&config.path) {
+                    let (sender, hosts) = watch::channel(next);
+                    active.endpoints.insert(listener.name().to_owned(), sender);
+                    let (lease, stop) = (Arc::clone(&lease), context.stop_sinks.clone());
+                    tasks.push(Box::pin(async move {
+                        lease.queue.serve_reloadable(acceptor, hosts, stop).await;
+                        drop(lease);
+                    }));
+                }
+            }
+            for (route, sink) in config.sinks {
+                let lease = Arc::clone(&lease);
+                let sink = QueueSink { lease, route, sink };
+                tasks.push(Box::pin(sink.run(context.stop_sinks.clone())));
+            }
+        }
+        changes.listed.set(listed);
     }
 
-    /// Waits until [`pop`](Self::pop) returns a message.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    async fn ready(&mut self) {
-        match self.0.front_mut() {
-            Some((commit, _)) => drop(commit.wait_for(Option::is_some).await),
-            None => pending().await,
+    fn start(
+        &mut self,
+        name: &RouteId,
+        config: &QueueConfig,
+        storage: Box<dyn QueueStorage>,
+        metrics: &MetricsScope,
+        tasks: &mut Vec<BoxFuture<'static, ()>>,
+    ) -> Arc<QueueLease> {
+        let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
+        let store = Arc::new(GatewayStore {
+            path: Arc::clone(&config.path),
+            storage,
+            routes: Mutex::default(),
+        });
+        let shared_store = Arc::<GatewayStore>::clone(&store);
+        let queue = Queue::with_codec(&config.path, config.kind, config.limits(), shared_store);
+        let lease = Arc::new(QueueLease {
+            queue: Arc::clone(&queue),
+            store: Arc::clone(&store),
+            metrics: QueueMetrics::new(metrics, &config.path),
+            _running: stop.clone().drop_guard(),
+        });
+        let active = ActiveQueue {
+            lease: Arc::downgrade(&lease),
+            ended: ended.clone(),
+            endpoints: HashMap::new(),
+        };
+        let predecessor = self.0.insert(name.clone(), active).map(|old| old.ended);
+        tasks.push(Box::pin(async move {
+            let _ended = ended.drop_guard();
+            if let Some(ended) = predecessor {
+                ended.cancelled().await;
+            }
+            run(&queue, &*store.storage, stop).await;
+        }));
+        lease
+    }
+
+    pub(crate) fn refresh_metrics(&self) {
+        for lease in self.0.values().filter_map(|active| active.lease.upgrade()) {
+            lease.metrics.refresh(&lease.queue);
         }
     }
+}
 
-    /// Removes the first message if its commit has ended, and returns whether it is stored.
-    fn pop(&mut self) -> Option<(T, bool)> {
-        let (commit, _) = self.0.front()?;
-        let is_abandoned = commit.has_changed().is_err();
-        let is_stored = commit.borrow().or_else(|| is_abandoned.then_some(false))?;
-        Some((self.0.pop_front()?.1, is_stored))
-    }
+/// Runs a queue, and then reports the messages that it leaves in the store as orphaned.
+async fn run(queue: &Queue, storage: &dyn QueueStorage, stop: CancellationToken) {
+    // A queue that ran at this path before has reported its messages as orphaned.
+    storage.set_orphaned(SpoolContents::default());
+    queue.run(stop).await;
+    let stats = queue.stats();
+    storage.set_orphaned(match queue.is_loaded() {
+        true => SpoolContents {
+            range: 0..u64::MAX / 2,
+            messages: stats.messages,
+            bytes: stats.bytes,
+        },
+        false => storage.spool().recovered(),
+    });
 }

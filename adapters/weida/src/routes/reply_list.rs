@@ -8,12 +8,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::Instant;
 use weida::{IncomingMeta, OutgoingTransfer, TransferMeta};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, Reply, RequestFailure, Topic};
+use weida_broker::transfer::write_payload;
 
 use crate::errors::SendFailure;
 use crate::routes::headers::{
     ACCEPTED_REPLIES, MAX_PREFIX_BYTES, REPLY_LIST, insert, unwrap_payload, wrap,
 };
-use crate::routes::sink::write_payload;
 
 // The values of `ACCEPTED_REPLIES`.
 const ONE: u64 = 1;

@@ -20,11 +20,11 @@ use weida::{
     Acknowledgement, IncomingTransfer, Pusher, REFUSED_LEVEL, ReportMode, Subscriber, codes,
 };
 use weida_bridge::{Backoff, Completer, ConnectionState, ResyncRequests, SourceHandle};
+use weida_broker::transfer::{DeliveryReport, ReportQueue};
 
 use crate::client::LinkState;
 use crate::listener::resync::REQUEST_FILTER;
 use crate::routes::headers;
-use crate::routes::source::report::{DeliveryReport, ReportQueue};
 
 /// Maximum number of unanswered queries per source. Beyond it, the oldest is refused, and its
 /// sender repeats it after a backoff.
@@ -164,13 +164,17 @@ impl ResyncQueries {
         &mut self,
         (query, known): (IncomingTransfer, u64),
         source: &SourceHandle,
-        reports: &mut ReportQueue<'_>,
+        reports: &mut ReportQueue,
     ) {
         let requests = &mut self.requests;
         let count = requests.get_or_insert_with(|| source.resync_requests());
         let count = count.count();
         if count != known {
-            return report(&query, DeliveryReport::Acknowledged(None, count), reports);
+            return report(
+                &query,
+                DeliveryReport::Acknowledged(Acknowledgement::Accepted, count),
+                reports,
+            );
         }
         self.waiting.push_back((query, known));
         self.refuse_oldest(MAX_QUERIES, reports);
@@ -189,10 +193,14 @@ impl ResyncQueries {
     }
 
     /// Answers the queries of senders that know of fewer than `count` requests.
-    pub(crate) fn answer(&mut self, count: u64, reports: &mut ReportQueue<'_>) {
+    pub(crate) fn answer(&mut self, count: u64, reports: &mut ReportQueue) {
         self.waiting.retain(|(query, known)| {
             if *known < count {
-                report(query, DeliveryReport::Acknowledged(None, count), reports);
+                report(
+                    query,
+                    DeliveryReport::Acknowledged(Acknowledgement::Accepted, count),
+                    reports,
+                );
             }
             *known >= count
         });
@@ -205,7 +213,7 @@ impl ResyncQueries {
     }
 
     /// Refuses all but the newest `keep` queries.
-    pub(crate) fn refuse_oldest(&mut self, keep: usize, reports: &mut ReportQueue<'_>) {
+    pub(crate) fn refuse_oldest(&mut self, keep: usize, reports: &mut ReportQueue) {
         let excess = self.waiting.len().saturating_sub(keep);
         for (query, _) in self.waiting.drain(..excess) {
             report(&query, DeliveryReport::Refused(codes::CANCELED), reports);
@@ -213,7 +221,7 @@ impl ResyncQueries {
     }
 }
 
-fn report(query: &IncomingTransfer, report: DeliveryReport, reports: &mut ReportQueue<'_>) {
+fn report(query: &IncomingTransfer, report: DeliveryReport, reports: &mut ReportQueue) {
     if let Some(reporter) = query.reporter() {
         reports.send(reporter, report);
     }

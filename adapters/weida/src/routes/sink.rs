@@ -6,10 +6,9 @@ mod request;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida::{OutgoingTransfer, Publisher};
+use weida::Publisher;
 use weida_bridge::adapter::{FanOut, TopicDrops};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
@@ -170,16 +169,4 @@ fn publish(
         return Err(gateway_required_failure(envelope));
     }
     Ok(Outcome::Published { copies, dropped })
-}
-
-/// Writes the wrapped metadata, if any, and the payload.
-pub(crate) async fn write_payload(
-    transfer: &mut OutgoingTransfer,
-    prefix: Option<Bytes>,
-    payload: Bytes,
-) -> Result<(), weida::Error> {
-    if let Some(prefix) = prefix {
-        transfer.write_chunk(prefix).await?;
-    }
-    transfer.write_chunk(payload).await
 }

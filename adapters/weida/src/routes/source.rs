@@ -10,8 +10,6 @@ pub(crate) mod inbound;
 mod pull;
 mod queue;
 mod reply;
-pub(crate) mod report;
-mod sequences;
 mod subscribe;
 
 use weida_bridge::SourceHandle;
@@ -19,7 +17,6 @@ use weida_bridge::SourceHandle;
 pub(crate) use self::pull::{PullEndpoint, PullSource};
 pub(crate) use self::queue::QueueSource;
 pub(crate) use self::reply::ReplySource;
-pub(crate) use self::sequences::Sequences;
 pub(crate) use self::subscribe::{SubscribeSource, SubscribedRoute};
 
 /// Maximum number of transfers that a source handles in one batch. Also the maximum number of

@@ -1,19 +1,16 @@
 //! A queue's figures and operations for the admin API and the metrics.
 
-use tokio::time::Instant;
-use weida_bridge::adapter::{QueueControl, QueueInfo, QueueKind};
-use weida_bridge::metrics::{Counter, FloatGauge, Gauge, MetricsScope};
+use std::sync::atomic::Ordering::Relaxed;
 
-use super::Queue;
-use super::state::{GroupId, subscription_path};
-use crate::metrics;
+use weida_bridge::adapter::{QueueControl, QueueInfo, QueueKind};
+use weida_bridge::metrics::{FloatGauge, Gauge, MetricsScope};
+use weida_broker::QueueStats;
+
+use super::{Queue, QueueLease};
+use crate::metrics::{self, MirroredCounter};
 
 pub(super) struct QueueMetrics {
-    pub(super) acknowledged: Counter,
-    pub(super) returned: Counter,
-    pub(super) refused: Counter,
-    pub(super) expired: Counter,
-    dropped: Counter,
+    counters: [MirroredCounter<Queue>; 5],
     /// Messages, bytes, unacknowledged messages, consumers and subscriptions.
     gauges: [Gauge; 5],
     oldest_age: FloatGauge,
@@ -26,79 +23,84 @@ impl QueueMetrics {
         use crate::metrics::{BYTES, CONSUMERS, MESSAGES, SUBSCRIPTIONS, UNACKNOWLEDGED};
 
         let scope = parent.child().with_label("queue", path);
+        let counter = |metric, read| MirroredCounter::<Queue>::new(&scope, &metric, &[], read);
         let gauges = [MESSAGES, BYTES, UNACKNOWLEDGED, CONSUMERS, SUBSCRIPTIONS];
         Self {
-            acknowledged: scope.counter(&metrics::ACKNOWLEDGED),
-            returned: scope.counter(&metrics::RETURNED),
-            refused: scope.counter(&metrics::REFUSED),
-            expired: scope.counter(&metrics::EXPIRED),
-            dropped: scope.counter(&metrics::DROPPED),
+            counters: [
+                counter(metrics::ACKNOWLEDGED, |queue| {
+                    queue.counters().acknowledged.load(Relaxed)
+                }),
+                counter(metrics::RETURNED, |queue| {
+                    queue.counters().returned.load(Relaxed)
+                }),
+                counter(metrics::REFUSED, |queue| {
+                    queue.counters().refused.load(Relaxed)
+                }),
+                counter(metrics::EXPIRED, |queue| {
+                    queue.counters().expired.load(Relaxed)
+                }),
+                counter(metrics::DROPPED, |queue| queue.stats().dropped),
+            ],
             gauges: gauges.map(|metric| scope.gauge(&metric)),
             oldest_age: scope.float_gauge(&metrics::OLDEST_AGE),
             _scope: scope,
         }
     }
-}
 
-impl Queue {
-    pub(super) fn refresh_metrics(&self) {
-        let (state, metrics) = (self.state.lock(), &self.metrics);
-        let info = state.totals(Instant::now());
-        let subscriptions = state.group_ids().len() as u64 - u64::from(!self.has_subscriptions);
-        let (messages, bytes) = (info.messages, info.bytes);
+    pub(super) fn refresh(&self, queue: &Queue) {
+        let stats = queue.stats();
         let values = [
-            messages,
-            bytes,
-            info.unacknowledged,
-            info.consumers,
-            subscriptions,
+            stats.messages,
+            stats.bytes,
+            stats.unacknowledged,
+            stats.consumers,
+            queue.subscription_count() as u64,
         ];
-        for (gauge, value) in metrics.gauges.iter().zip(values) {
+        for (gauge, value) in self.gauges.iter().zip(values) {
             gauge.set(value.cast_signed());
         }
-        metrics
-            .oldest_age
-            .set(info.oldest_age_seconds.unwrap_or_default());
-        metrics
-            .dropped
-            .inc_by(info.dropped.saturating_sub(metrics.dropped.get()));
-    }
-
-    fn subscription_at(&self, path: &str) -> Option<GroupId> {
-        let id = GroupId::from_str_radix(path.strip_prefix('/')?, 16).ok()?;
-        self.state.lock().owner(id)?;
-        (subscription_path(id) == path).then_some(id)
+        self.oldest_age
+            .set(stats.oldest_age.unwrap_or_default().as_secs_f64());
+        self.counters
+            .iter()
+            .for_each(|counter| counter.refresh(queue));
     }
 }
 
-impl QueueControl for Queue {
+impl QueueControl for QueueLease {
     fn describe(&self) -> Vec<QueueInfo> {
-        let routes = Vec::from_iter(
-            self.routes
-                .lock()
-                .iter()
-                .map(|route| route.id().to_string()),
-        );
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        let totals = QueueInfo {
-            path: self.path.to_string(),
-            kind: match self.has_subscriptions {
-                true => QueueKind::Subscriptions,
-                false => QueueKind::Queue,
-            },
-            routes: routes.clone(),
-            ..state.totals(now)
+        let (queue, limits) = (&self.queue, self.queue.limits());
+        let routes = self.store.routes.lock().clone();
+        let info = |stats: QueueStats| QueueInfo {
+            routes: routes.iter().map(|route| route.id().to_string()).collect(),
+            messages: stats.messages,
+            bytes: stats.bytes,
+            unacknowledged: stats.unacknowledged,
+            max_messages: limits.max_messages,
+            max_bytes: limits.max_bytes,
+            consumers: stats.consumers,
+            oldest_age_seconds: stats.oldest_age.map(|age| age.as_secs_f64()),
+            dropped: stats.dropped,
+            ..QueueInfo::default()
         };
-        // While the queue is loading, the positions must not move.
-        let ids = state
-            .group_ids()
-            .into_iter()
-            .filter(|_| self.loaded.is_cancelled());
-        let subscriptions = ids.filter_map(|id| state.describe(id, now));
-        let mut infos = Vec::from_iter(subscriptions.map(|info| QueueInfo {
+        let totals = QueueInfo {
+            path: queue.path().to_owned(),
+            kind: match queue.kind() {
+                weida_broker::QueueKind::Shared => QueueKind::Queue,
+                weida_broker::QueueKind::Subscriptions => QueueKind::Subscriptions,
+            },
+            ..info(queue.stats())
+        };
+        let subscriptions = queue.subscriptions().into_iter();
+        let mut infos = Vec::from_iter(subscriptions.map(|subscription| QueueInfo {
+            path: subscription.path,
+            kind: QueueKind::Subscription,
             parent: Some(totals.path.clone()),
-            routes: routes.clone(),
-            ..info
+            name: Some(subscription.name),
+            peer: Some(subscription.owner.to_string()),
+            filter: subscription.filter,
+            expires_in_seconds: subscription.expires_in.map(|time| time.as_secs()),
+            ..info(subscription.stats)
         }));
         infos.sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));
         infos.insert(0, totals);
@@ -106,23 +108,10 @@ impl QueueControl for Queue {
     }
 
     fn purge(&self, path: &str) -> Option<usize> {
-        let ids = match path == &*self.path {
-            true => self.state.lock().group_ids(),
-            false => vec![self.subscription_at(path)?],
-        };
-        if !self.loaded.is_cancelled() {
-            return Some(0);
-        }
-        let purge = |id| self.update(|state, _| state.purge(id));
-        Some(ids.into_iter().map(purge).sum())
+        self.queue.purge(path)
     }
 
     fn delete(&self, path: &str) -> Option<usize> {
-        let id = self
-            .subscription_at(path)
-            .filter(|_| self.loaded.is_cancelled())?;
-        let messages = self.update(|state, _| state.delete(id));
-        self.subscriptions.send_replace(());
-        messages
+        self.queue.delete_subscription(path)
     }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{
-    Delivery, DeliveryId, Envelope, Level, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
+    Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
+use weida_broker::{OfferError, PendingCommits};
 
-use super::state::OfferError;
-use super::{Queue, QueueLease, Uncommitted};
+use super::{Queue, QueueLease};
 use crate::errors::SendFailure;
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::destination_topic;
@@ -29,20 +29,20 @@ impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let queue = Arc::clone(&self.lease.queue);
-        let stored = match queue.level() {
-            Level::Stored => Outcome::Stored,
-            _ => Outcome::Accepted,
+        let stored = match self.lease.store.storage.is_durable() {
+            true => Outcome::Stored,
+            false => Outcome::Accepted,
         };
-        let mut room = queue.room.subscribe();
-        let (mut batch, mut uncommitted) = (Vec::new(), Uncommitted::new());
+        let mut room = queue.watch_room();
+        let (mut batch, mut uncommitted) = (Vec::new(), PendingCommits::default());
         let mut is_closed = false;
-        while !is_closed || !uncommitted.0.is_empty() {
-            let is_loaded = queue.loaded.is_cancelled();
+        while !is_closed || !uncommitted.is_empty() {
+            let is_loaded = queue.is_loaded();
             let max = if is_loaded { BATCH } else { 0 };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = queue.loaded.cancelled(), if !is_loaded => {}
+                () = queue.loaded(), if !is_loaded => {}
                 () = uncommitted.ready() => {
                     let mut failed = Vec::new();
                     let ended = std::iter::from_fn(|| uncommitted.pop());
@@ -68,7 +68,7 @@ impl QueueSink {
         &self,
         queue: &Queue,
         batch: impl Iterator<Item = Delivery>,
-        uncommitted: &mut Uncommitted<DeliveryId>,
+        uncommitted: &mut PendingCommits<DeliveryId>,
     ) {
         // Keys with a refused message, which later messages must not overtake.
         let mut blocked: Vec<(u64, OfferError)> = Vec::new();
@@ -81,12 +81,12 @@ impl QueueSink {
             let envelope = match self.convert(queue, &delivery.envelope) {
                 Ok(envelope) => envelope,
                 Err(failure) => {
-                    failure.complete(&self.sink, delivery.id, &queue.path);
+                    failure.complete(&self.sink, delivery.id, queue.path());
                     continue;
                 }
             };
-            match queue.offer(envelope, false) {
-                Ok(commit) => uncommitted.0.push_back((commit, delivery.id)),
+            match queue.offer(envelope) {
+                Ok(commit) => uncommitted.push(commit, delivery.id),
                 Err(error) => {
                     if error != OfferError::NoSubscription || retries_unroutable {
                         blocked.push((delivery.key, error));
@@ -105,7 +105,7 @@ impl QueueSink {
     ) -> Result<Arc<Envelope>, SendFailure> {
         // A replayed dead letter of this queue already has that topic.
         let origin = envelope.headers.get(QUEUE_HEADER);
-        let topic = match origin == Some(&queue.path) {
+        let topic = match origin == Some(queue.path()) {
             true => envelope.topic.as_str().to_owned(),
             false => destination_topic(self.route.spec(), envelope)?,
         };
@@ -141,6 +141,6 @@ impl QueueSink {
             OfferError::NoSubscription => Outcome::Published { copies, dropped },
         };
         self.sink
-            .fail(id, outcome, format!("{}: {error}", queue.path));
+            .fail(id, outcome, format!("{}: {error}", queue.path()));
     }
 }

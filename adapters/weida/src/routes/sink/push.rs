@@ -23,13 +23,13 @@ use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
 use weida_bridge::{
     AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
 };
+use weida_broker::Sequence;
+use weida_broker::transfer::write_payload;
 
-use super::{BATCH, write_payload};
+use super::BATCH;
 use crate::client::LinkState;
 use crate::errors::SendFailure;
-use crate::routes::headers::{
-    EncodedMetadata, MetadataEncoder, Sequence, gateway_required_failure,
-};
+use crate::routes::headers::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
 use crate::routes::route::WeidaRoute;
 use crate::routes::streamed;
 

@@ -14,8 +14,9 @@ use weida_bridge::{
     Completer, ConnectionState, Delivery, DropCause, Envelope, Level, Outcome, Refusal, Reply,
     ReplyQueues, SinkHandle,
 };
+use weida_broker::transfer::write_payload;
 
-use super::{BATCH, write_payload};
+use super::BATCH;
 use crate::client::LinkState;
 use crate::errors::SendFailure;
 use crate::routes::headers::{

@@ -1,43 +1,31 @@
-//! Reads the payloads of incoming weida transfers, and turns them into messages.
+//! Accounts for the transfers that enter a route, and for those that cannot be read.
 
-use std::collections::HashMap;
-use std::time::Duration;
-
-use bytes::{Bytes, BytesMut};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
-use smart_default::SmartDefault;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
 use tracing::info;
-use weida::{ConnectionId, IncomingTransfer};
+use weida::{Acknowledgement, IncomingTransfer, codes};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, DropCause, Envelope, Untrusted, WEIDA};
+use weida_bridge::{Ack, AckAction, DropCause, Envelope, Level, Untrusted, WEIDA};
+use weida_broker::{ReadError, transfer};
 
+use crate::errors::rejection_code;
 use crate::listener::acl::{ListenerAcl, Principal};
-use crate::routes::headers::{decode, max_prefix_bytes, set_payload};
+use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
 
-/// Maximum number of payloads that one source reads at once.
-const MAX_READING: usize = 64;
-/// A sender counts as stalled if it takes longer than [`STALL_TIME`] to send this many bytes.
-const STALL_BYTES: usize = 4 << 10;
-const STALL_TIME: Duration = Duration::from_secs(30);
-const CHUNK_BYTES: usize = 64 << 10;
+pub(crate) type PayloadReader<T> = transfer::PayloadReader<EnvelopeCodec, T>;
+pub(crate) type ReceivedTransfer<T> = transfer::ReceivedTransfer<Envelope, T>;
 
-/// An error while reading a transfer.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum ReadError {
-    TooLarge,
-    /// The wrapped metadata is invalid.
-    Malformed,
-    /// The sender reset the stream, or the connection ended.
-    Incomplete,
-    Stalled,
+/// The meaning of a [`ReadError`] for a route.
+pub(crate) trait ReadErrorExt {
+    fn reason(self) -> &'static str;
+
+    fn cause(self) -> DropCause;
+
+    /// Counts and logs the rejection of a transfer at a listener.
+    fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer);
 }
 
-impl ReadError {
-    pub(crate) const fn reason(self) -> &'static str {
+impl ReadErrorExt for ReadError {
+    fn reason(self) -> &'static str {
         match self {
             Self::TooLarge => "the payload exceeds the size limit of the route or listener",
             Self::Malformed => "the metadata in front of the payload is malformed",
@@ -46,15 +34,14 @@ impl ReadError {
         }
     }
 
-    pub(crate) const fn cause(self) -> DropCause {
+    fn cause(self) -> DropCause {
         match self {
             Self::TooLarge => DropCause::TooLarge,
             Self::Malformed | Self::Incomplete | Self::Stalled => DropCause::BadPayload,
         }
     }
 
-    /// Counts and logs the rejection of a transfer at a listener.
-    pub(crate) fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer) {
+    fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer) {
         let cause = match self {
             Self::TooLarge => RefusedCause::TooLarge,
             Self::Malformed | Self::Incomplete | Self::Stalled => RefusedCause::Malformed,
@@ -75,183 +62,31 @@ impl ReadError {
     }
 }
 
-/// A transfer that has been read.
-pub(crate) struct ReceivedTransfer<T> {
-    /// The transfer. Dropping it stops the stream if it was not read to its end.
-    pub(crate) transfer: IncomingTransfer,
-    /// The message, or as much of it as is known if there is an `error`.
-    pub(crate) envelope: Envelope,
-    pub(crate) error: Option<ReadError>,
-    /// The size of the transfer, including wrapped metadata.
-    pub(crate) bytes: u64,
-    pub(crate) context: T,
-}
-
-/// Reads payloads concurrently. Transfers with the same ordering key on one connection are yielded
-/// in the order in which they were started.
-#[derive(SmartDefault)]
-pub(crate) struct PayloadReader<T> {
-    reading: FuturesUnordered<BoxFuture<'static, ReceivedTransfer<T>>>,
-    /// For each connection and ordering key, a channel that closes when its latest transfer has
-    /// been yielded.
-    latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
-}
-
-impl<T: Send + 'static> PayloadReader<T> {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.reading.is_empty()
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.reading.len() >= MAX_READING
-    }
-
-    /// Starts to read a transfer. Returns it at once if it is already complete and no earlier
-    /// transfer with its key is pending. Otherwise [`next`](Self::next) yields it later.
-    pub(crate) fn start(
-        &mut self,
-        transfer: IncomingTransfer,
-        key: Option<u64>,
-        max_bytes: usize,
-        received_at: Instant,
-        context: T,
-    ) -> Option<ReceivedTransfer<T>> {
-        let key = key.map(|key| (transfer.connection(), key));
-        let previous = key.and_then(|key| self.latest.remove(&key));
-        let previous = previous.and_then(|mut closed| is_open(&mut closed).then_some(closed));
-        let mut payload = Payload::new(transfer, max_bytes);
-        let ended = payload.read(usize::MAX).now_or_never();
-        if let (Some(result), None) = (ended, &previous) {
-            return Some(payload.finish(result, received_at, context));
-        }
-        let (yielded, closed) = oneshot::channel();
-        if let Some(key) = key {
-            if self.latest.len() >= 2 * MAX_READING {
-                self.latest.retain(|_, closed| is_open(closed));
-            }
-            self.latest.insert(key, closed);
-        }
-        self.reading.push(Box::pin(async move {
-            let _yielded = yielded;
-            let result = match ended {
-                Some(result) => result,
-                None => payload.read_unless_stalled().await,
-            };
-            if let Some(previous) = previous {
-                let _closed = previous.await;
-            }
-            payload.finish(result, received_at, context)
-        }));
-        None
-    }
-
-    /// Returns the next transfer that has been read, or `None` if none is being read.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<ReceivedTransfer<T>> {
-        self.reading.next().await
-    }
-}
-
-fn is_open(channel: &mut oneshot::Receiver<()>) -> bool {
-    channel.try_recv() == Err(oneshot::error::TryRecvError::Empty)
-}
-
-/// A payload that is being read. It is copied only if it arrives in several chunks.
-struct Payload {
-    transfer: IncomingTransfer,
-    max_bytes: usize,
-    /// `max_bytes` plus the allowance for wrapped metadata.
-    max_transfer_bytes: usize,
-    first: Bytes,
-    joined: BytesMut,
-    is_complete: bool,
-}
-
-impl Payload {
-    fn new(transfer: IncomingTransfer, max_bytes: usize) -> Self {
-        Self {
-            max_transfer_bytes: max_bytes.saturating_add(max_prefix_bytes(transfer.meta())),
-            transfer,
-            max_bytes,
-            first: Bytes::new(),
-            joined: BytesMut::new(),
-            is_complete: false,
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.first.len() + self.joined.len()
-    }
-
-    /// Reads until the payload ends or at least `until_bytes` have been read. This method is cancel
-    /// safe.
-    async fn read(&mut self, until_bytes: usize) -> Result<(), ReadError> {
-        let announced = self.transfer.meta().content_len;
-        if announced.is_some_and(|bytes| bytes > self.max_transfer_bytes as u64) {
-            return Err(ReadError::TooLarge);
-        }
-        while self.len() < until_bytes {
-            let chunk = self.transfer.read_chunk(CHUNK_BYTES).await;
-            let Some(chunk) = chunk.map_err(|_| ReadError::Incomplete)? else {
-                self.is_complete = true;
-                break;
-            };
-            if self.len() + chunk.len() > self.max_transfer_bytes {
-                return Err(ReadError::TooLarge);
-            }
-            if self.len() == 0 {
-                self.first = chunk;
-            } else {
-                self.joined
-                    .extend_from_slice(&std::mem::take(&mut self.first));
-                self.joined.extend_from_slice(&chunk);
-            }
-        }
-        Ok(())
-    }
-
-    async fn read_unless_stalled(&mut self) -> Result<(), ReadError> {
-        while !self.is_complete {
-            let step = timeout(STALL_TIME, self.read(self.len() + STALL_BYTES));
-            step.await.map_err(|_| ReadError::Stalled)??;
-        }
-        Ok(())
-    }
-
-    fn finish<T>(
-        self,
-        result: Result<(), ReadError>,
-        now: Instant,
-        context: T,
-    ) -> ReceivedTransfer<T> {
-        let (meta, bytes) = (self.transfer.meta(), self.len() as u64);
-        let mut envelope = decode(meta, now);
-        let result = result.and_then(|()| {
-            let bytes = match self.joined.is_empty() {
-                true => self.first,
-                false => self.joined.freeze(),
-            };
-            set_payload(&mut envelope, meta, bytes).ok_or(ReadError::Malformed)?;
-            match envelope.payload.len() > self.max_bytes {
-                true => Err(ReadError::TooLarge),
-                false => Ok(()),
-            }
-        });
-        ReceivedTransfer {
-            transfer: self.transfer,
-            envelope,
-            error: result.err(),
-            bytes,
-            context,
-        }
-    }
-}
-
 /// Updates the statistics of `route` for a message that enters it.
 pub(crate) fn record_stats(route: &WeidaRoute, envelope: &Envelope) {
     if !WEIDA.is_canonical(envelope.topic.as_str()) {
         route.stats().record_respelled();
+    }
+}
+
+/// Returns the level to report to the sender of a message, or the code with which it is refused.
+pub(crate) fn result(ack: &Ack) -> Result<Acknowledgement, u64> {
+    match ack.action {
+        // A message that the route filtered or dead-lettered has reached no level.
+        AckAction::Acknowledge => Ok(ack
+            .outcome
+            .reached()
+            .map_or(Acknowledgement::Accepted, achieved)),
+        AckAction::Reject => Err(rejection_code(&ack.outcome)),
+        AckAction::Requeue => Err(codes::CANCELED),
+    }
+}
+
+pub(crate) const fn achieved(level: Level) -> Acknowledgement {
+    match level {
+        Level::Sent | Level::Receipt => Acknowledgement::TransportReceipt,
+        Level::Accepted => Acknowledgement::Accepted,
+        Level::Stored => Acknowledgement::Stored,
+        Level::Processed => Acknowledgement::Processed,
     }
 }

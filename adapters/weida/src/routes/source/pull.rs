@@ -14,19 +14,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
 use weida_bridge::adapter::RouteStats;
-use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{Ack, AckAction, AckTag, Envelope, SourceHandle};
+use weida_bridge::metrics::{RefusedCause, ReportLossCause};
+use weida_bridge::{Ack, AckTag, Envelope, SourceHandle};
+use weida_broker::ReadError;
+use weida_broker::transfer::{
+    DeliveryReport, FairQueue, ReadPermit, ReportLoss, ReportQueue, SenderKey, Sequences,
+};
 
-use super::sequences::Sequences;
 use super::{BATCH, has_capacity};
-use crate::errors::{NOT_AUTHORIZED, TOO_LARGE, rejection_code};
-use crate::fair_queue::{FairQueue, ReadPermit, SenderKey};
+use crate::errors::NOT_AUTHORIZED;
 use crate::listener::acl::ListenerAcl;
 use crate::routes::headers::{self};
 use crate::routes::resync::ResyncQueries;
 use crate::routes::route::WeidaRoute;
-use crate::routes::source::inbound::{self, PayloadReader, ReadError, ReceivedTransfer};
-use crate::routes::source::report::{DeliveryReport, ReportQueue};
+use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 use crate::routes::streamed;
 
 /// Maximum number of unread transfers that the source takes from the runtime while its route is
@@ -111,13 +112,20 @@ impl PullSource {
 
     async fn read_and_report(self, stop: CancellationToken) {
         let superseded = self.puller.supersede();
+        let stats = Arc::clone(self.route.stats());
+        let count_loss = move |loss| {
+            stats.reports().count_lost(match loss {
+                ReportLoss::NotRead => ReportLossCause::NotRead,
+                ReportLoss::Full => ReportLossCause::Full,
+            });
+        };
         let mut source = PullReader {
             route: &self.route,
             acl: &self.acl,
             puller: &self.puller.puller,
             max_bytes: self.max_bytes,
             handle: self.source,
-            reports: ReportQueue::new(self.route.reports()),
+            reports: ReportQueue::new(count_loss),
             reporters: HashMap::new(),
             next_tag: 0,
             queries: ResyncQueries::default(),
@@ -154,15 +162,14 @@ impl PullSource {
 /// The reporter and the transfer size of each message that the route has not acknowledged yet.
 type Reporters = HashMap<AckTag, (Reporter, u64)>;
 
-fn send_reports(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue<'_>) {
+fn send_reports(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue) {
     for ack in acks.drain(..) {
         let Some((reporter, bytes)) = reporters.remove(&ack.tag) else {
             continue;
         };
-        let report = match ack.action {
-            AckAction::Acknowledge => DeliveryReport::Acknowledged(ack.outcome.reached(), bytes),
-            AckAction::Reject => DeliveryReport::Refused(rejection_code(&ack.outcome)),
-            AckAction::Requeue => DeliveryReport::Refused(codes::CANCELED),
+        let report = match inbound::result(&ack) {
+            Ok(level) => DeliveryReport::Acknowledged(level, bytes),
+            Err(code) => DeliveryReport::Refused(code),
         };
         reports.send(reporter, report);
     }
@@ -174,7 +181,7 @@ struct PullReader<'a, 'p> {
     puller: &'p Puller,
     max_bytes: usize,
     handle: SourceHandle,
-    reports: ReportQueue<'a>,
+    reports: ReportQueue,
     reporters: Reporters,
     next_tag: AckTag,
     queries: ResyncQueries,
@@ -286,7 +293,7 @@ impl PullReader<'_, '_> {
     fn start_reads(&mut self, queue: &mut PullQueue) {
         while has_capacity(&self.handle)
             && !queue.reader.is_full()
-            && let Some((permit, (transfer, received_at))) = queue.unread.next()
+            && let Some((permit, (transfer, received_at))) = queue.unread.pop()
         {
             if let Some((slot, bytes)) =
                 streamed::reserve_stream_permit(self.route, &transfer, self.max_bytes)
@@ -310,7 +317,7 @@ impl PullReader<'_, '_> {
     fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<ReadPermit>) {
         let ReceivedTransfer {
             transfer,
-            envelope,
+            message: envelope,
             error,
             bytes,
             ..
@@ -333,11 +340,7 @@ impl PullReader<'_, '_> {
             return self.push_to_route(envelope, reporter, bytes);
         };
         error.record(self.route, self.acl, &transfer);
-        let code = match error {
-            ReadError::TooLarge => TOO_LARGE,
-            ReadError::Malformed => codes::REJECTED,
-            ReadError::Incomplete | ReadError::Stalled => codes::CANCELED,
-        };
+        let code = error.code();
         match reporter {
             Some(reporter) => self.reports.send(reporter, DeliveryReport::Refused(code)),
             // Without a delivery report, the sender cannot be informed: it may already have its

@@ -13,13 +13,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{Acker, ClientTls, ConsumerOptions, IncomingTransfer, QueueConsumer, Runtime};
 use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
+use weida_broker::ReadError;
 
 use super::{BATCH, has_capacity};
 use crate::client::{LinkState, keep_connected};
 use crate::config::SourceConfig;
 use crate::routes::headers;
 use crate::routes::route::WeidaRoute;
-use crate::routes::source::inbound::{self, PayloadReader, ReadError, ReceivedTransfer};
+use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// The highest offset that a report can carry. It covers a payload of unknown size.
 const MAX_OFFSET: u64 = (1 << 62) - 1;
@@ -156,7 +157,7 @@ impl QueueSource {
         let Some(acker) = received.context.0.take() else {
             return;
         };
-        let (mut envelope, tag) = (received.envelope, self.next_tag);
+        let (mut envelope, tag) = (received.message, self.next_tag);
         self.next_tag += 1;
         envelope.redeliverable = true;
         inbound::record_stats(&self.route, &envelope);

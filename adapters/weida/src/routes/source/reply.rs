@@ -11,18 +11,17 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida::{Acknowledgement, ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
+use weida::{ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
 use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{AckTag, Level, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
+use weida_bridge::{AckTag, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
+use weida_broker::transfer::{FairQueue, ReadPermit, SenderKey, write_payload};
 
 use super::has_capacity;
-use crate::fair_queue::{FairQueue, ReadPermit, SenderKey};
 use crate::listener::acl::ListenerAcl;
 use crate::routes::headers::{EncodedMetadata, encode_reply, ordering_key};
 use crate::routes::reply_list;
 use crate::routes::route::WeidaRoute;
-use crate::routes::sink::write_payload;
-use crate::routes::source::inbound::{self, PayloadReader, ReceivedTransfer};
+use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// How long a requester may take to read its reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +55,7 @@ impl ReplySource {
             while pending.requests.len() + replies.len() < max_pending
                 && has_capacity(&self.source)
                 && !reader.is_full()
-                && let Some((permit, mut request)) = unread.next()
+                && let Some((permit, mut request)) = unread.pop()
             {
                 let (body, now) = (request.take_body(), Instant::now());
                 let key = ordering_key(body.meta());
@@ -122,7 +121,7 @@ impl ReplySource {
         received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
         pending: &mut PendingRequests,
     ) {
-        let ((_permit, request), mut envelope) = (received.context, received.envelope);
+        let ((_permit, request), mut envelope) = (received.context, received.message);
         if let Some(error) = received.error {
             error.record(&self.route, &self.acl, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;
@@ -208,7 +207,7 @@ fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
             return Ok((encode_reply(reply), reply.payload.clone()));
         }
     } else if let Some(level) = outcome.reached() {
-        let meta = TransferMeta::default().with_achieved(achieved(level));
+        let meta = TransferMeta::default().with_achieved(inbound::achieved(level));
         return Ok((EncodedMetadata { meta, prefix: None }, Bytes::new()));
     }
     Err(match RequestFailure::of(&outcome) {
@@ -217,15 +216,6 @@ fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
         RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
         RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
     })
-}
-
-const fn achieved(level: Level) -> Acknowledgement {
-    match level {
-        Level::Sent | Level::Receipt => Acknowledgement::TransportReceipt,
-        Level::Accepted => Acknowledgement::Accepted,
-        Level::Stored => Acknowledgement::Stored,
-        Level::Processed => Acknowledgement::Processed,
-    }
 }
 
 #[cfg(test)]

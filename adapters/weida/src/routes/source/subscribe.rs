@@ -20,7 +20,7 @@ use crate::client::LinkState;
 use crate::routes::headers;
 use crate::routes::resync::send_requests;
 use crate::routes::route::WeidaRoute;
-use crate::routes::source::inbound::{self, PayloadReader, ReceivedTransfer};
+use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// Maximum backlog of a full route while other routes read from the same publisher. Further copies
 /// are dropped for that route.
@@ -127,7 +127,7 @@ impl SubscribeSource {
 
     /// Pushes a copy into every route with a matching filter.
     fn push(&self, sources: &mut [SourceHandle], received: &ReceivedTransfer<()>) {
-        let envelope = &received.envelope;
+        let envelope = &received.message;
         for (subscribed, source) in self.routes.iter().zip(sources) {
             let topic = envelope.topic.as_str();
             if !subscribed

@@ -19,23 +19,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use smart_default::SmartDefault;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use weida_bridge::Envelope;
-use weida_bridge::adapter::QueueInfo;
 
 use self::dispatch::ConsumerState;
-pub(super) use self::dispatch::{Attachment, ConsumerKey, Verdict, Work};
+pub(crate) use self::dispatch::{Attachment, ConsumerKey, Verdict, Work};
 use self::group::Group;
 use self::log::Log;
-pub(super) use self::log::size_of;
-pub(super) use self::subscriptions::{Changes, subscription_path};
-use crate::routes::topic::shorten;
+pub use self::subscriptions::SubscriptionInfo;
+pub(crate) use self::subscriptions::{Changes, subscription_path};
+use crate::codec::Codec;
 
 /// Identifies a group within its queue.
-pub(super) type GroupId = u64;
+pub(crate) type GroupId = u64;
 /// The only group of a plain queue.
-pub(super) const SHARED_GROUP: GroupId = 0;
+pub(crate) const SHARED_GROUP: GroupId = 0;
 /// The subscription that holds the messages of those whose records were lost. It has no filter and
 /// no consumer, and expires like any other.
 const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
@@ -45,35 +44,64 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of messages in all subscriptions of a path, unless `max_messages` is higher.
 const MAX_ROWS: u64 = 1_000_000;
 
-/// The settings of a queue that a reload can change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct QueueLimits {
-    /// A group with this many messages or bytes is full.
-    pub(super) max_messages: u64,
-    pub(super) max_bytes: u64,
-    pub(super) max_subscriptions: usize,
-    /// How long a subscription may have no consumer.
-    pub(super) expiry: Duration,
-    /// How often consumers may requeue a message.
-    pub(super) max_attempts: u32,
-    /// The first and the longest pause of a consumer that requeues.
-    pub(super) backoff: (Duration, Duration),
+/// The limits and retry settings of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
+pub struct QueueLimits {
+    /// The number of messages at which a queue, or one subscription, is full. Defaults to 100,000.
+    #[default(100_000)]
+    pub max_messages: u64,
+    /// The size at which a queue, or one subscription, is full. Defaults to 256 MiB.
+    #[default(256 << 20)]
+    pub max_bytes: u64,
+    /// Maximum number of durable subscriptions. Defaults to 1000.
+    #[default(1000)]
+    pub max_subscriptions: usize,
+    /// How long a subscription may have no consumer before it is deleted. Defaults to 7 days.
+    #[default(Duration::from_secs(7 * 24 * 3600))]
+    pub expiry: Duration,
+    /// How often consumers may requeue a message before it is dead-lettered. Defaults to 16.
+    #[default(16)]
+    pub max_attempts: u32,
+    /// The first and the longest pause of a consumer that requeues. Defaults to 100 ms and 30 s.
+    #[default((Duration::from_millis(100), Duration::from_secs(30)))]
+    pub backoff: (Duration, Duration),
 }
 
 /// The reason why a queue did not accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum OfferError {
+pub enum OfferError {
+    /// The queue, or a matching subscription, has reached its limits.
     #[error("the queue is full")]
     Full,
+    /// The store has failed to write, or the queue is not running.
     #[error("the store is full or failing")]
     StoreFull,
+    /// No durable subscription matches the message's topic.
     #[error("no durable subscription matches the topic")]
     NoSubscription,
 }
 
-pub(super) struct QueueState {
-    pub(super) limits: QueueLimits,
-    log: Log,
+/// The statistics of a queue or of one durable subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueStats {
+    /// Stored messages, including the unacknowledged ones.
+    pub messages: u64,
+    /// The size of the stored messages.
+    pub bytes: u64,
+    /// Messages that consumers have received and not acknowledged.
+    pub unacknowledged: u64,
+    /// Connected consumers.
+    pub consumers: u64,
+    /// The time since the oldest message was received.
+    pub oldest_age: Option<Duration>,
+    /// Messages lost because a subscription was full or expired, or because they were damaged.
+    pub dropped: u64,
+}
+
+pub(crate) struct QueueState<C: Codec> {
+    pub(crate) limits: QueueLimits,
+    log: Log<C>,
     groups: BTreeMap<GroupId, Group>,
     consumers: HashMap<ConsumerKey, ConsumerState>,
     next_consumer: ConsumerKey,
@@ -98,8 +126,8 @@ pub(super) struct QueueState {
     dropped: u64,
 }
 
-impl QueueState {
-    pub(super) fn new(limits: QueueLimits, has_subscriptions: bool, now: Instant) -> Self {
+impl<C: Codec> QueueState<C> {
+    pub(crate) fn new(limits: QueueLimits, has_subscriptions: bool, now: Instant) -> Self {
         let shared = (!has_subscriptions).then(|| (SHARED_GROUP, Group::shared(now)));
         Self {
             limits,
@@ -120,17 +148,17 @@ impl QueueState {
         }
     }
 
-    pub(super) fn set_limits(&mut self, limits: QueueLimits) {
+    pub(crate) fn set_limits(&mut self, limits: QueueLimits) {
         self.limits = limits;
         self.signal_room();
     }
 
     /// Adds a stored message to the groups that still hold it. Call this in order, after the
     /// subscriptions are restored.
-    pub(super) fn restore(&mut self, seq: u64, topic: &str, size: u32, received_at: Instant) {
-        let (topic, mut holders) = (shorten(topic), 0);
+    pub(crate) fn restore(&mut self, seq: u64, topic: &str, size: u32, received_at: Instant) {
+        let mut holders = 0;
         for group in self.groups.values_mut() {
-            if group.ready.contains(&seq) || seq >= group.cursor && group.matches(seq, &topic) {
+            if group.ready.contains(&seq) || seq >= group.cursor && group.matches(seq, topic) {
                 group.add(size);
                 holders += 1;
             }
@@ -146,16 +174,16 @@ impl QueueState {
                 self.unsaved.insert(UNCLAIMED_GROUP);
             }
         }
-        self.log.restore(seq, &topic, size, holders, received_at);
+        self.log.restore(seq, topic, size, holders, received_at);
     }
 
     /// Records that a stored subscription is unreadable, so that all messages are kept for it.
-    pub(super) const fn subscription_lost(&mut self) {
+    pub(crate) const fn subscription_lost(&mut self) {
         self.has_lost_subscription = true;
     }
 
     /// Ends the restoring, and returns the number of messages that are kept for lost subscriptions.
-    pub(super) fn restored(&mut self) -> u64 {
+    pub(crate) fn restored(&mut self) -> u64 {
         for group in self.groups.values_mut() {
             group.ready.retain(|seq| self.log.row(*seq).is_some());
         }
@@ -167,13 +195,13 @@ impl QueueState {
     ///
     /// A full group makes the sender wait. But if its consumer is absent or stalled and another
     /// group has room, it loses its oldest message instead, so that it does not stop the others.
-    pub(super) fn offer(
+    pub(crate) fn offer(
         &mut self,
-        envelope: Arc<Envelope>,
+        message: Arc<C::Message>,
         may_exceed: bool,
         now: Instant,
     ) -> Result<(), OfferError> {
-        let topic = shorten(envelope.topic.as_str());
+        let topic = C::topic(&message);
         let seq = self.log.next_seq;
         let mut matching = std::mem::take(&mut self.matching);
         let groups = self.groups.iter();
@@ -183,14 +211,14 @@ impl QueueState {
             false => self.make_room(&matching, now),
         };
         if result.is_ok() {
-            let size = size_of(&envelope);
+            let size = C::size(&message);
             for id in &matching {
                 if let Some(group) = self.groups.get_mut(id) {
                     group.push(seq, size, now);
                 }
             }
             let holders = matching.len() as u32;
-            self.log.push(&topic, holders, Arc::clone(&envelope));
+            self.log.push(&topic, holders, Arc::clone(&message));
         }
         self.has_refused |= result.is_err();
         matching.clear();
@@ -239,7 +267,7 @@ impl QueueState {
     }
 
     /// Returns whether a plain queue refuses messages now. If so, it signals when it has room.
-    pub(super) fn is_full(&mut self) -> bool {
+    pub(crate) fn is_full(&mut self) -> bool {
         let shared = self.groups.get(&SHARED_GROUP);
         let is_full =
             self.is_store_failing || shared.is_some_and(|group| group.is_full(&self.limits));
@@ -248,12 +276,12 @@ impl QueueState {
     }
 
     /// Takes the messages that wait to be written.
-    pub(super) fn take_pending(&mut self) -> Vec<(u64, Arc<Envelope>)> {
+    pub(crate) fn take_pending(&mut self) -> Vec<(u64, Arc<C::Message>)> {
         std::mem::take(&mut self.log.pending)
     }
 
     /// Records that all messages below `end` are synced, and delivers them.
-    pub(super) fn commit(&mut self, end: u64) {
+    pub(crate) fn commit(&mut self, end: u64) {
         self.log.committed = end;
         let limits = self.limits;
         let is_over =
@@ -272,7 +300,7 @@ impl QueueState {
 
     /// Forgets all messages that are not committed, and refuses new ones until
     /// [`resume_appends`](Self::resume_appends), so that none overtakes a resend.
-    pub(super) fn fail_appends(&mut self) {
+    pub(crate) fn fail_appends(&mut self) {
         self.is_store_failing = true;
         self.has_refused = true;
         self.log.pending.clear();
@@ -289,7 +317,12 @@ impl QueueState {
         self.log.committed = self.log.next_seq;
     }
 
-    pub(super) fn resume_appends(&mut self) {
+    /// Refuses new messages until [`resume_appends`](Self::resume_appends).
+    pub(crate) const fn suspend_appends(&mut self) {
+        self.is_store_failing = true;
+    }
+
+    pub(crate) fn resume_appends(&mut self) {
         self.is_store_failing = false;
         self.signal_room();
     }
@@ -310,7 +343,7 @@ impl QueueState {
     }
 
     /// Removes the messages of a group that no consumer holds, and returns their number.
-    pub(super) fn purge(&mut self, id: GroupId) -> usize {
+    pub(crate) fn purge(&mut self, id: GroupId) -> usize {
         let mut purged = 0;
         while let Some(group) = self.groups.get_mut(&id)
             && let Some(seq) = group.take_oldest(&self.log)
@@ -326,32 +359,29 @@ impl QueueState {
     }
 
     /// Returns whether a refused message should be offered again.
-    pub(super) fn take_has_room(&mut self) -> bool {
+    pub(crate) fn take_has_room(&mut self) -> bool {
         std::mem::take(&mut self.has_room)
     }
 
-    pub(super) fn group_ids(&self) -> Vec<GroupId> {
+    pub(crate) fn group_ids(&self) -> Vec<GroupId> {
         self.groups.keys().copied().collect()
     }
 
     /// Returns the number and the size of the stored messages.
-    pub(super) fn size(&self) -> (u64, u64) {
+    pub(crate) fn size(&self) -> (u64, u64) {
         (self.log.len(), self.log.bytes)
     }
 
     /// Returns the figures of the whole path.
-    pub(super) fn totals(&self, now: Instant) -> QueueInfo {
+    pub(crate) fn totals(&self, now: Instant) -> QueueStats {
         let consumers = self.consumers.values();
-        QueueInfo {
+        QueueStats {
             messages: self.log.len(),
             bytes: self.log.bytes,
             unacknowledged: self.connections.values().sum::<usize>() as u64,
-            max_messages: self.limits.max_messages,
-            max_bytes: self.limits.max_bytes,
             consumers: consumers.filter(|consumer| consumer.is_subscribed).count() as u64,
-            oldest_age_seconds: self.log.age(self.log.first(), now),
+            oldest_age: self.log.age(self.log.first(), now),
             dropped: self.dropped,
-            ..QueueInfo::default()
         }
     }
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use weida_bridge::Envelope;
 use weida_core::Fingerprint;
 
 use super::{GroupId, QueueState};
+use crate::codec::Codec;
 
 /// Maximum number of unsettled messages of one consumer, and of all consumers on one connection.
 pub(super) const MAX_UNSETTLED: usize = 1024;
@@ -60,9 +60,9 @@ pub(super) struct ConsumerState {
 }
 
 /// The next step of a consumer's task.
-pub(crate) enum Work {
+pub(crate) enum Work<M> {
     /// Deliver these messages. Those that are `None` must be read from the store.
-    Deliver(Vec<(u64, Option<Arc<Envelope>>)>),
+    Deliver(Vec<(u64, Option<Arc<M>>)>),
     Wait,
     /// The consumer has unsubscribed, and gets no more messages.
     Finish,
@@ -83,7 +83,7 @@ pub(crate) enum Verdict {
     Lost,
 }
 
-impl QueueState {
+impl<C: Codec> QueueState<C> {
     /// Adds a consumer without credit. Returns `None` if its group no longer exists.
     pub(crate) fn attach(&mut self, attachment: Attachment, now: Instant) -> Option<ConsumerKey> {
         let group = self.groups.get_mut(&attachment.group)?;
@@ -191,7 +191,7 @@ impl QueueState {
         consumer.is_none_or(|consumer| consumer.is_evicted)
     }
 
-    pub(crate) fn take_work(&mut self, key: ConsumerKey) -> Work {
+    pub(crate) fn take_work(&mut self, key: ConsumerKey) -> Work<C::Message> {
         let consumer = self.consumers.get_mut(&key);
         let Some(consumer) = consumer.filter(|consumer| consumer.is_subscribed) else {
             return Work::Finish;

@@ -7,10 +7,13 @@
 //! | any other push | none | the push waits |
 
 use std::collections::HashMap;
-use std::future::pending;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
@@ -18,18 +21,14 @@ use weida::{
     Acknowledgement, ConnectionId, ErrorCode, IncomingRequest, IncomingTransfer, Reporter,
     SUBSCRIPTION_CONTENT_TYPE, TransferMeta, codes,
 };
-use weida_bridge::adapter::DeliveryReports;
-use weida_bridge::{Ack, AckAction, AckTag, BoxFuture, Envelope, Level, SourceHandle};
 
-use super::endpoint::EndpointConfig;
-use super::state::size_of;
-use super::{Queue, Uncommitted};
-use crate::errors::{NOT_AUTHORIZED, TOO_LARGE, rejection_code};
-use crate::fair_queue::{FairQueue, ReadPermit, SenderKey};
-use crate::routes::headers;
-use crate::routes::source::inbound::{PayloadReader, ReadError, ReceivedTransfer};
-use crate::routes::source::report::{DeliveryReport, ReportQueue};
-use crate::routes::source::{Sequences, has_capacity};
+use super::host::{Host, Inlet, InletResult};
+use crate::codec::{Codec, ReadError};
+use crate::queue::{PendingCommits, Queue};
+use crate::transfer::{
+    DeliveryReport, FairQueue, PayloadReader, ReadPermit, ReceivedTransfer, ReportQueue, SenderKey,
+    Sequences,
+};
 
 /// Limits of the messages that have been read and are not synced yet.
 const MAX_UNCOMMITTED: usize = 4096;
@@ -42,7 +41,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 struct Responder {
     request: Option<IncomingRequest>,
     reporter: Option<Reporter>,
-    /// The sequence that a pushing gateway numbered the message in.
+    /// The sequence that the producer numbered the message in.
     sequence: Option<(ConnectionId, u64)>,
     bytes: u64,
 }
@@ -56,70 +55,61 @@ impl Responder {
 type Unread = FairQueue<SenderKey, (IncomingTransfer, Responder, Instant)>;
 
 /// The producers of one queue on one listener.
-pub(super) struct Producers<'a> {
-    queue: &'a Queue,
-    config: EndpointConfig,
-    /// The handle of the route whose source is the queue's own path, if there is one.
-    inlet: Option<SourceHandle>,
+pub(super) struct Producers<'a, C: Codec, H> {
+    queue: &'a Queue<C>,
+    host: H,
+    inlet: Option<Box<dyn Inlet<C::Message>>>,
     unread: Unread,
     /// Pushes whose senders cannot be told of a refusal. They stay unread while the queue is full.
     unread_unconfirmed: Unread,
-    reader: PayloadReader<(ReadPermit, Responder)>,
+    reader: PayloadReader<C, (ReadPermit, Responder)>,
     sequences: Sequences<(ConnectionId, u64)>,
-    uncommitted: Uncommitted<(Responder, Arc<Envelope>)>,
+    uncommitted: PendingCommits<(Responder, Arc<C::Message>)>,
     uncommitted_bytes: u64,
-    /// The messages that are in the inlet's route.
-    routed: HashMap<AckTag, Responder>,
-    next_tag: AckTag,
-    acks: Vec<Ack>,
-    reports: ReportQueue<'a>,
+    /// The messages that are in the inlet.
+    routed: HashMap<u64, Responder>,
+    next_tag: u64,
+    results: Vec<InletResult>,
+    reports: ReportQueue,
     blocked_replies: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
-impl<'a> Producers<'a> {
-    pub(super) fn new(
-        queue: &'a Queue,
-        config: EndpointConfig,
-        reports: &'a DeliveryReports,
-    ) -> Self {
+impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
+    pub(super) fn new(queue: &'a Queue<C>, host: H) -> Self {
         Self {
             queue,
-            inlet: config.inlet.as_ref().map(|route| route.source()),
-            config,
+            inlet: host.inlet(),
+            host,
             unread: FairQueue::new(usize::MAX),
             unread_unconfirmed: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
             sequences: Sequences::default(),
-            uncommitted: Uncommitted::new(),
+            uncommitted: PendingCommits::default(),
             uncommitted_bytes: 0,
             routed: HashMap::new(),
             next_tag: 0,
-            acks: Vec::new(),
-            reports: ReportQueue::new(reports),
+            results: Vec::new(),
+            reports: ReportQueue::new(|_| {}),
             blocked_replies: FuturesUnordered::new(),
         }
     }
 
-    pub(super) fn configure(&mut self, config: EndpointConfig) {
-        let route = |config: &EndpointConfig| {
-            let inlet = config.inlet.as_ref();
-            inlet.map(|route| Arc::as_ptr(route.stats()))
-        };
-        if route(&config) != route(&self.config) {
-            self.inlet = config.inlet.as_ref().map(|route| route.source());
+    pub(super) fn configure(&mut self, host: H) {
+        if !host.keeps_inlet(&self.host) {
+            self.inlet = host.inlet();
             for (_, mut responder) in std::mem::take(&mut self.routed) {
-                // The previous route may still deliver the message, so this is no refusal.
+                // The previous inlet may still deliver the message, so this is no refusal.
                 drop(responder.request.take());
                 self.refuse(responder, codes::CANCELED);
             }
         }
-        self.config = config;
+        self.host = host;
     }
 
     /// Queues a transfer for reading, or refuses it. `request` is set for an exchange.
     pub(super) fn accept(&mut self, transfer: IncomingTransfer, request: Option<IncomingRequest>) {
         let (meta, connection) = (transfer.meta(), transfer.connection());
-        let sequence = headers::sequence(meta);
+        let sequence = C::sequence(meta);
         let responder = Responder {
             request,
             reporter: transfer.reporter(),
@@ -127,20 +117,14 @@ impl<'a> Producers<'a> {
             bytes: 0,
         };
         let (id, number) = (responder.sequence, sequence.map(|sequence| sequence.number));
-        let acl = self.config.listener.acl();
         let unread = match responder.can_respond() {
             true => &mut self.unread,
             false => &mut self.unread_unconfirmed,
         };
         let code = if meta.content_type.as_deref() == Some(SUBSCRIPTION_CONTENT_TYPE) {
             codes::UNSUPPORTED
-        } else if !acl.may_publish(&transfer, &self.queue.path) {
-            NOT_AUTHORIZED
-        } else if headers::resync_query(meta).is_some() {
-            // A queue holds no state that a source would have to send again.
-            codes::REJECTED
-        } else if self.config.stop_sources.is_cancelled() {
-            codes::SHUTDOWN
+        } else if let Err(code) = self.host.authorize_producer(&transfer, &self.queue.path) {
+            code
         } else if id
             .zip(number)
             .is_some_and(|(id, number)| !self.sequences.advance(id, number))
@@ -161,15 +145,15 @@ impl<'a> Producers<'a> {
 
     /// Reads the transfers for which there is room.
     pub(super) fn start_reads(&mut self) {
-        let max_bytes = self.config.max_message_bytes;
-        while self.uncommitted.0.len() < MAX_UNCOMMITTED
+        let max_bytes = self.host.max_message_bytes();
+        while self.uncommitted.len() < MAX_UNCOMMITTED
             && self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
-            && self.inlet.as_ref().is_none_or(has_capacity)
+            && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
             && !self.reader.is_full()
             && let Some((permit, (transfer, responder, received_at))) = self.next_unread()
         {
-            // The messages of a peer that is not a gateway keep the order of their connection.
-            let key = Some(headers::ordering_key(transfer.meta()).unwrap_or_default());
+            // Messages without a key keep the order of their connection.
+            let key = Some(C::ordering_key(transfer.meta()).unwrap_or_default());
             let (reader, context) = (&mut self.reader, (permit, responder));
             if let Some(received) = reader.start(transfer, key, max_bytes, received_at, context) {
                 self.push(received);
@@ -178,9 +162,9 @@ impl<'a> Producers<'a> {
     }
 
     fn next_unread(&mut self) -> Option<(ReadPermit, (IncomingTransfer, Responder, Instant))> {
-        self.unread.next().or_else(|| {
+        self.unread.pop().or_else(|| {
             let must_wait = self.unread_unconfirmed.is_empty() || self.is_full();
-            (!must_wait).then(|| self.unread_unconfirmed.next())?
+            (!must_wait).then(|| self.unread_unconfirmed.pop())?
         })
     }
 
@@ -193,13 +177,11 @@ impl<'a> Producers<'a> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub(super) async fn advance(&mut self) {
-        let (inlet, acks) = (&mut self.inlet, &mut self.acks);
-        let routed = async {
-            match inlet {
-                Some(source) => source.acks(acks).await,
-                None => pending().await,
-            }
-        };
+        let (inlet, results) = (&mut self.inlet, &mut self.results);
+        let routed = poll_fn(|cx| match inlet {
+            Some(inlet) => inlet.poll_results(cx, results),
+            None => Poll::Pending,
+        });
         tokio::select! {
             biased;
             () = self.uncommitted.ready() => self.confirm_committed(),
@@ -210,36 +192,30 @@ impl<'a> Producers<'a> {
         }
     }
 
-    /// Refuses the messages that wait in the inlet's route for room in the queue.
+    /// Refuses the messages that wait in the inlet for room in the queue.
     pub(super) fn refuse_waiting(&mut self) {
         if !self.routed.is_empty()
             && self.is_full()
-            && let Some(source) = &mut self.inlet
+            && let Some(inlet) = &mut self.inlet
         {
-            source.recall();
+            inlet.recall();
         }
     }
 
-    fn push(&mut self, received: ReceivedTransfer<(ReadPermit, Responder)>) {
+    fn push(&mut self, received: ReceivedTransfer<C::Message, (ReadPermit, Responder)>) {
         let ReceivedTransfer {
             transfer,
-            mut envelope,
+            message,
             error,
             bytes,
             context: (_permit, mut responder),
         } = received;
         responder.bytes = bytes;
         if let Some(error) = error {
-            error.record(&self.config.route, self.config.listener.acl(), &transfer);
-            let code = match error {
-                ReadError::TooLarge => TOO_LARGE,
-                ReadError::Malformed => codes::REJECTED,
-                ReadError::Incomplete | ReadError::Stalled => codes::CANCELED,
-            };
-            if !responder.can_respond() && code != codes::CANCELED {
-                let mut source = self.config.route.replay_source();
-                source.reject(None, envelope, error.cause(), error.reason());
-            }
+            let code = error.code();
+            let is_lost = !responder.can_respond() && code != codes::CANCELED;
+            self.host
+                .on_read_error(&transfer, error, is_lost.then_some(message));
             return self.refuse(responder, code);
         }
         if let Some(id) = responder.sequence
@@ -248,29 +224,26 @@ impl<'a> Producers<'a> {
             // The sender resends it, and it must not overtake the resend of an earlier message.
             return self.refuse(responder, codes::CANCELED);
         }
-        envelope.redeliverable = responder.can_respond();
         if self.inlet.is_some() && responder.can_respond() && self.is_full() {
             return self.refuse(responder, codes::LIMIT_EXCEEDED);
         }
-        let Some(source) = &mut self.inlet else {
-            return self.offer(responder, Arc::new(envelope));
+        let Some(inlet) = &mut self.inlet else {
+            return self.offer(responder, Arc::new(message));
         };
         let tag = responder.can_respond().then(|| {
             self.next_tag += 1;
             self.routed.insert(self.next_tag, responder);
             self.next_tag
         });
-        source.push(tag, envelope);
+        inlet.push(tag, message);
     }
 
-    fn offer(&mut self, responder: Responder, envelope: Arc<Envelope>) {
+    fn offer(&mut self, responder: Responder, message: Arc<C::Message>) {
         let may_exceed = !responder.can_respond();
-        match self.queue.offer(Arc::clone(&envelope), may_exceed) {
+        match self.queue.add(Arc::clone(&message), may_exceed) {
             Ok(commit) => {
-                self.uncommitted_bytes += u64::from(size_of(&envelope));
-                self.uncommitted
-                    .0
-                    .push_back((commit, (responder, envelope)));
+                self.uncommitted_bytes += u64::from(C::size(&message));
+                self.uncommitted.push(commit, (responder, message));
             }
             Err(_) => self.refuse(responder, codes::LIMIT_EXCEEDED),
         }
@@ -278,33 +251,31 @@ impl<'a> Producers<'a> {
 
     fn confirm_committed(&mut self) {
         let level = self.queue.level();
-        while let Some(((responder, envelope), is_stored)) = self.uncommitted.pop() {
-            self.uncommitted_bytes -= u64::from(size_of(&envelope));
+        while let Some(((responder, message), is_stored)) = self.uncommitted.pop() {
+            self.uncommitted_bytes -= u64::from(C::size(&message));
             match (is_stored, responder.can_respond()) {
-                (true, _) => self.confirm(responder, Some(level)),
+                (true, _) => self.confirm(responder, level),
                 (false, true) => self.refuse(responder, codes::LIMIT_EXCEEDED),
-                (false, false) => self.offer(responder, envelope),
+                (false, false) => self.offer(responder, message),
             }
         }
     }
 
     fn confirm_routed(&mut self) {
-        let mut acks = std::mem::take(&mut self.acks);
-        for ack in acks.drain(..) {
-            let Some(responder) = self.routed.remove(&ack.tag) else {
+        let mut results = std::mem::take(&mut self.results);
+        for (tag, result) in results.drain(..) {
+            let Some(responder) = self.routed.remove(&tag) else {
                 continue;
             };
-            match ack.action {
-                AckAction::Acknowledge => self.confirm(responder, ack.outcome.reached()),
-                AckAction::Reject => self.refuse(responder, rejection_code(&ack.outcome)),
-                AckAction::Requeue => self.refuse(responder, codes::CANCELED),
+            match result {
+                Ok(level) => self.confirm(responder, level),
+                Err(code) => self.refuse(responder, code),
             }
         }
-        self.acks = acks;
+        self.results = results;
     }
 
-    /// Confirms a message. `level` is `None` if a route filtered or dead-lettered it.
-    fn confirm(&mut self, responder: Responder, level: Option<Level>) {
+    fn confirm(&mut self, responder: Responder, level: Acknowledgement) {
         if let Some(reporter) = responder.reporter {
             let report = DeliveryReport::Acknowledged(level, responder.bytes);
             self.reports.send(reporter, report);
@@ -313,7 +284,7 @@ impl<'a> Producers<'a> {
             return;
         };
         let meta = TransferMeta::default().with_achieved(match level {
-            Some(Level::Stored) => Acknowledgement::Stored,
+            Acknowledgement::Stored => Acknowledgement::Stored,
             _ => Acknowledgement::Accepted,
         });
         let reply = request
@@ -329,11 +300,12 @@ impl<'a> Producers<'a> {
 
     fn refuse(&mut self, responder: Responder, code: u64) {
         if matches!(code, codes::LIMIT_EXCEEDED) {
-            self.queue.metrics.refused.inc();
+            self.queue.counters.refused.fetch_add(1, Relaxed);
         }
         // The sender resends these, so its later messages must wait for that.
         if let Some(id) = responder.sequence
-            && !matches!(code, codes::REJECTED | TOO_LARGE)
+            && code != codes::REJECTED
+            && code != ReadError::TooLarge.code()
         {
             self.sequences.interrupt(id);
         }

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use weida_bridge::{Topic, WEIDA};
 use weida_core::Fingerprint;
 
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
 use super::*;
+use crate::codec::{Message, RawCodec};
 
 const LIMITS: QueueLimits = QueueLimits {
     max_messages: 10_000,
@@ -19,7 +19,7 @@ const LIMITS: QueueLimits = QueueLimits {
 };
 
 struct Fixture {
-    state: QueueState,
+    state: QueueState<RawCodec>,
     now: Instant,
 }
 
@@ -35,8 +35,8 @@ impl Fixture {
     }
 
     fn offer(&mut self, topic: &str) -> Result<(), OfferError> {
-        let envelope = Envelope::new(Topic::new(&WEIDA, topic), "x".into(), self.now);
-        self.state.offer(Arc::new(envelope), false, self.now)
+        let message = Message::new(topic, "x");
+        self.state.offer(Arc::new(message), false, self.now)
     }
 
     fn commit(&mut self) {
@@ -299,7 +299,7 @@ fn stalled_consumer_that_holds_its_whole_subscription_does_not_stop_the_others()
     assert_eq!(queue.receive(healthy), [2, 3]);
     assert!(queue.receive(stalled).is_empty());
     let info = queue.state.describe(groups[0], queue.now).unwrap();
-    assert_eq!((info.messages, info.dropped), (2, 2));
+    assert_eq!((info.stats.messages, info.stats.dropped), (2, 2));
 }
 
 #[test]

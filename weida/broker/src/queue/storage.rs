@@ -1,17 +1,16 @@
 //! The task that loads a queue from the store, and then keeps the store up to date.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_bridge::engine::SpoolContents;
-use weida_bridge::{StoreError, Untrusted};
 
 use super::Queue;
-use super::state::{Changes, QueueState};
+use crate::codec::Codec;
+use crate::state::{Changes, QueueState};
+use crate::store::StoreError;
 
 /// How long acknowledgements are collected before they are written. After a crash, the messages
 /// that were acknowledged in this time are delivered again.
@@ -21,25 +20,24 @@ const STORE_RETRY: Duration = Duration::from_millis(500);
 /// Interval between checks for expired subscriptions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Queue {
-    /// Runs until `stop` is cancelled and all changes are written.
-    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        // A queue that ran at this path before has reported its messages as orphaned.
-        self.store.0.set_orphaned(SpoolContents::default());
-        let is_loaded = stop.run_until_cancelled(self.load()).await.is_some();
-        if is_loaded {
-            self.loaded.cancel();
-            tokio::join!(self.append(&stop), self.maintain(&stop));
-            self.save().await;
+impl<C: Codec> Queue<C> {
+    /// Loads the queue, and keeps its store up to date until `stop` is cancelled and all changes
+    /// are written. Call this once, and cancel `stop` after [`serve`](Self::serve) has returned.
+    ///
+    /// # Cancel safety
+    /// Dropping the future is like a crash: recently acknowledged messages stay in the store.
+    pub async fn run(&self, stop: CancellationToken) {
+        if stop.run_until_cancelled(self.load()).await.is_none() {
+            return;
         }
-        let (messages, bytes) = self.state.lock().size();
-        self.store.0.set_orphaned(match is_loaded {
-            true => SpoolContents {
-                range: 0..u64::MAX / 2,
-                messages,
-                bytes,
-            },
-            false => self.store.spool().recovered(),
+        self.update(|state, _| state.resume_appends());
+        self.loaded.cancel();
+        tokio::join!(self.append(&stop), self.maintain(&stop));
+        self.save().await;
+        self.update(|state, _| {
+            state.fail_appends();
+            // Dropping the sender fails the commits that still wait.
+            *self.next_commit.lock() = watch::Sender::new(None);
         });
     }
 
@@ -56,7 +54,7 @@ impl Queue {
         self.subscriptions.send_replace(());
         let mut from = 0;
         loop {
-            let page = self.retry(|| self.store.0.index(from)).await;
+            let page = self.retry(|| self.store.index(from)).await;
             let mut state = self.state.lock();
             let Some(last) = page.last() else {
                 let messages = state.restored();
@@ -72,8 +70,7 @@ impl Queue {
             };
             from = last.seq + 1;
             for row in &page {
-                let size = u32::try_from(row.size).unwrap_or(u32::MAX);
-                state.restore(row.seq, &row.topic, size, row.received_at);
+                state.restore(row.seq, &row.topic, row.size, row.received_at);
             }
         }
     }
@@ -106,14 +103,13 @@ impl Queue {
                     None => return,
                 }
             };
-            let spool = self.store.spool();
-            if spool.append(rows).await.is_ok() {
+            if self.store.append(rows).await.is_ok() {
                 commit.send_replace(Some(true));
                 let (_, bytes) = self.update(|state, _| {
                     state.commit(end);
                     state.size()
                 });
-                spool.set_spooled_bytes(bytes);
+                self.store.set_stored_bytes(bytes);
                 continue;
             }
             self.update(|state, _| {
@@ -152,7 +148,7 @@ impl Queue {
 
     /// Expires subscriptions, and logs the losses since `dropped` was last updated.
     fn expire(&self, elapsed: Duration, dropped: &mut u64) {
-        let dropped_now = |state: &QueueState, now| state.totals(now).dropped;
+        let dropped_now = |state: &QueueState<C>, now| state.totals(now).dropped;
         let (messages, expired) = self.update(|state, now| {
             let messages = dropped_now(state, now) - *dropped;
             let expired = state.expire(elapsed, now);
@@ -172,9 +168,9 @@ impl Queue {
             warn!(
                 code = "QUE004",
                 path = &*self.path,
-                name = ?Untrusted(info.name.as_deref().unwrap_or_default()),
-                peer = info.peer,
-                messages = info.messages,
+                name = ?info.name,
+                peer = info.owner.to_string(),
+                messages = info.stats.messages,
                 "durable subscription expired"
             );
         }
@@ -183,10 +179,10 @@ impl Queue {
     /// Writes the changes since the last call, and returns whether that succeeded.
     async fn save(&self) -> bool {
         let mut changes: Changes = self.state.lock().take_changes();
-        let (spool, released) = (self.store.spool(), std::mem::take(&mut changes.released));
+        let released = std::mem::take(&mut changes.released);
         if !released.is_empty() {
-            // This retries until it succeeds or the store closes.
-            let _: Result<(), _> = spool.remove(released).await;
+            // After a failure, the messages are at worst delivered again.
+            let _: Result<(), _> = self.store.remove(released).await;
         }
         let (rows, sync) = (&changes.subscriptions, !changes.waiters.is_empty());
         let is_written = rows.is_empty() || self.store.save_subscriptions(rows, sync).await.is_ok();
@@ -194,7 +190,7 @@ impl Queue {
             state.saved(changes, is_written);
             state.size()
         });
-        spool.set_spooled_bytes(bytes);
+        self.store.set_stored_bytes(bytes);
         is_written
     }
 }

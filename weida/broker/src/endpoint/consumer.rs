@@ -1,8 +1,9 @@
 //! The task that delivers a queue's messages to one consumer, and reads its reports.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::RandomState;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::Either;
@@ -11,15 +12,12 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use weida::{Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, ReportMode, codes};
-use weida_bridge::engine::Rows;
-use weida_bridge::{DropCause, Envelope, Outcome};
 
-use super::Queue;
-use super::sink::QUEUE_HEADER;
-use super::state::{ConsumerKey, Verdict, Work};
-use crate::errors::SendFailure;
-use crate::routes::headers::{EncodedMetadata, encode_queued, gateway_required_failure};
-use crate::routes::sink::write_payload;
+use crate::codec::{Codec, Outgoing, RefusalAction};
+use crate::queue::Queue;
+use crate::state::{ConsumerKey, Verdict, Work};
+use crate::store::DeadLetterCause;
+use crate::transfer::write_payload;
 
 /// Maximum number of deliveries on their way from the writer to the reader of reports.
 const HANDOFF: usize = 256;
@@ -27,8 +25,8 @@ const HANDOFF: usize = 256;
 const STOP_REPORT_WAIT: Duration = Duration::from_millis(250);
 
 /// A consumer that is attached to its queue. Dropping it requeues its messages.
-pub(super) struct ConsumerTask {
-    pub(super) queue: Arc<Queue>,
+pub(super) struct ConsumerTask<C: Codec> {
+    pub(super) queue: Arc<Queue<C>>,
     pub(super) consumer: Consumer,
     pub(super) key: ConsumerKey,
     pub(super) wake: Arc<Notify>,
@@ -44,10 +42,10 @@ enum Sent {
 enum Ending {
     Settled(Verdict),
     /// The message must be dead-lettered.
-    Rejected(DropCause, String),
+    Rejected(DeadLetterCause),
 }
 
-impl ConsumerTask {
+impl<C: Codec> ConsumerTask<C> {
     /// Runs until the consumer has unsubscribed and reported on its messages, or is gone.
     pub(super) async fn run(self) {
         let (sent, written) = mpsc::channel(HANDOFF);
@@ -87,9 +85,9 @@ impl ConsumerTask {
             if !self.queue.load_messages(&mut batch).await {
                 return;
             }
-            for (seq, envelope) in batch {
-                let result = match envelope {
-                    Some(envelope) => self.write(&envelope, &hasher).await,
+            for (seq, message) in batch {
+                let result = match message {
+                    Some(message) => self.write(&message, &hasher).await,
                     None => self.unsent(Ending::Settled(Verdict::Damaged)),
                 };
                 if sent.send((seq, result)).await.is_err() || self.consumer.is_connection_lost() {
@@ -105,22 +103,20 @@ impl ConsumerTask {
         Sent::Ended(ending)
     }
 
-    async fn write(&self, envelope: &Envelope, hasher: &RandomState) -> Sent {
-        if envelope.is_expired(Instant::now()) {
-            self.queue.metrics.expired.inc();
+    async fn write(&self, message: &C::Message, hasher: &RandomState) -> Sent {
+        if C::is_expired(message, Instant::now()) {
+            self.queue.counters.expired.fetch_add(1, Relaxed);
             return self.unsent(Ending::Settled(Verdict::Done));
         }
-        let mut encoded = encode_queued(envelope);
-        if self.consumer.has_capability() {
-            let key = envelope.ordering_key.as_deref();
-            let key = key.unwrap_or_else(|| envelope.topic.as_str().as_bytes());
-            encoded.set_ordering(hasher.hash_one(key), None);
-        } else if encoded.meta.needs_capability {
-            return self.unsent(Ending::from(gateway_required_failure(envelope)));
-        }
-        let EncodedMetadata { meta, prefix } = encoded;
-        let bytes =
-            (prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len()) as u64;
+        let Some(outgoing) = C::encode(message, self.consumer.has_capability(), hasher) else {
+            return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
+        };
+        let Outgoing {
+            meta,
+            prefix,
+            payload,
+        } = outgoing;
+        let bytes = (prefix.as_ref().map_or(0, |prefix| prefix.len()) + payload.len()) as u64;
         let meta = meta
             .with_content_len(bytes)
             .with_report([Acknowledgement::Processed.into(), REFUSED_LEVEL])
@@ -128,13 +124,13 @@ impl ConsumerTask {
         let mut transfer = match self.consumer.open(meta).await {
             Ok(transfer) => transfer,
             // Usually the header is too large for this consumer. Another one may accept it.
-            Err(Error::LimitExceeded(None)) if !envelope.headers.is_empty() => {
+            Err(Error::LimitExceeded(None)) if C::has_headers(message) => {
                 return self.unsent(Ending::Settled(Verdict::Requeued));
             }
             Err(_) => return self.unsent(Ending::Settled(Verdict::Released)),
         };
         let cursors = transfer.cursors();
-        let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+        let written = write_payload(&mut transfer, prefix, payload).await;
         match (written.and_then(|()| transfer.finish()), cursors) {
             (Ok(_receipt), Some(cursors)) => Sent::Written(cursors, bytes),
             // A consumer that stops the stream may still report why.
@@ -157,18 +153,22 @@ impl ConsumerTask {
                 return self.ending(&cursors);
             }
         }
-        self.queue.metrics.acknowledged.inc();
+        self.queue.counters.acknowledged.fetch_add(1, Relaxed);
         Ending::Settled(Verdict::Done)
     }
 
     /// Interprets a report that did not cover the payload.
     fn ending(&self, cursors: &Cursors) -> Ending {
-        self.queue.metrics.returned.inc();
+        self.queue.counters.returned.fetch_add(1, Relaxed);
         match cursors.offset(REFUSED_LEVEL) {
-            Some(code) => SendFailure::from_code(code).into(),
+            Some(code) => match C::refusal_action(code) {
+                RefusalAction::DeadLetter => Ending::Rejected(DeadLetterCause::Rejected(code)),
+                RefusalAction::Discard => Ending::Settled(Verdict::Done),
+                RefusalAction::Release => Ending::Settled(Verdict::Released),
+            },
             None if !self.consumer.is_connection_lost() => Ending::Settled(Verdict::Requeued),
-            // A gateway never closes a connection because of a message, so an unstable link must
-            // not make its messages look like poison.
+            // A peer with the runtime's capability, such as a gateway, never closes a connection
+            // because of a message. An unstable link must not make its messages look like poison.
             None if self.consumer.has_capability() => Ending::Settled(Verdict::Released),
             None => Ending::Settled(Verdict::Lost),
         }
@@ -198,8 +198,8 @@ impl ConsumerTask {
                     self.queue.update(|state, now| {
                         let (mut has_returned, (first, longest)) = (false, state.limits.backoff);
                         for (seq, ending) in ended.drain(..) {
-                            let (cause, reason) = match ending {
-                                Ending::Rejected(cause, reason) => (cause, reason),
+                            let cause = match ending {
+                                Ending::Rejected(cause) => cause,
                                 Ending::Settled(verdict) => {
                                     match verdict {
                                         Verdict::Done | Verdict::Damaged => pauses = 0,
@@ -213,7 +213,7 @@ impl ConsumerTask {
                                     }
                                 }
                             };
-                            let stored = self.queue.dead_letter(seq, cause, reason);
+                            let stored = self.queue.dead_letter(seq, cause);
                             waiting.push(Either::Right(Box::pin(stored.map(move |end| (seq, end)))));
                         }
                         if has_returned && !std::mem::replace(&mut is_paused, true) {
@@ -233,88 +233,52 @@ impl ConsumerTask {
     }
 }
 
-fn poison(verdict: Verdict, attempts: u32) -> (DropCause, String) {
-    let reason = match verdict == Verdict::Lost {
-        true => format!("{attempts} connections of consumers ended with this message in flight"),
-        false => format!("consumers failed to process this message {attempts} times"),
-    };
-    (DropCause::AttemptsExhausted, reason)
-}
-
-impl From<SendFailure> for Ending {
-    fn from(failure: SendFailure) -> Self {
-        match failure {
-            SendFailure::Final(Outcome::Refused(refusal), reason) => {
-                Self::Rejected(refusal.cause(), reason)
-            }
-            SendFailure::Final(Outcome::Dropped(cause), reason) => Self::Rejected(cause, reason),
-            SendFailure::Final(Outcome::Expired, _) => Self::Settled(Verdict::Done),
-            SendFailure::Final(..)
-            | SendFailure::Unavailable(_)
-            | SendFailure::Uncertain(_)
-            | SendFailure::Draining
-            | SendFailure::Lost => Self::Settled(Verdict::Released),
-        }
+fn poison(verdict: Verdict, attempts: u32) -> DeadLetterCause {
+    match verdict == Verdict::Lost {
+        true => DeadLetterCause::ConnectionsLost(attempts),
+        false => DeadLetterCause::Requeued(attempts),
     }
 }
 
-impl Drop for ConsumerTask {
+impl<C: Codec> Drop for ConsumerTask<C> {
     fn drop(&mut self) {
         self.queue.update(|state, _| state.detach(self.key));
     }
 }
 
-impl Queue {
+impl<C: Codec> Queue<C> {
     /// Reads the messages of `batch` that are `None`. Damaged ones stay `None`. Returns `false` if
     /// the store is closed.
-    async fn load_messages(&self, batch: &mut [(u64, Option<Arc<Envelope>>)]) -> bool {
-        let missing = batch.iter().filter(|(_, envelope)| envelope.is_none());
+    async fn load_messages(&self, batch: &mut [(u64, Option<Arc<C::Message>>)]) -> bool {
+        let missing = batch.iter().filter(|(_, message)| message.is_none());
         let seqs: Vec<u64> = missing.map(|(seq, _)| *seq).collect();
         if seqs.is_empty() {
             return true;
         }
-        let Ok(rows) = self.store.spool().read(Rows::List(seqs)).await else {
+        let Ok(rows) = self.store.read(seqs).await else {
             return false;
         };
-        for row in rows {
-            if let Some((_, envelope)) = batch.iter_mut().find(|(seq, _)| *seq == row.seq) {
-                *envelope = row.envelope.map(Arc::new);
+        for (row, stored) in rows {
+            if let Some((_, message)) = batch.iter_mut().find(|(seq, _)| *seq == row) {
+                *message = Some(stored);
             }
         }
         true
     }
 
-    /// Hands a message to the dead letters of the queue's first route.
-    async fn dead_letter(&self, seq: u64, cause: DropCause, reason: String) -> Ending {
+    /// Hands a message to the dead letters of the store.
+    async fn dead_letter(&self, seq: u64, cause: DeadLetterCause) -> Ending {
         let _permit = self.dead_letter_permits.acquire().await;
-        let (mut batch, route) = ([(seq, None)], self.routes.lock().first().cloned());
-        let (true, Some(route)) = (self.load_messages(&mut batch).await, route) else {
+        let mut batch = [(seq, None)];
+        if !self.load_messages(&mut batch).await {
             return Ending::Settled(Verdict::Released);
-        };
-        let [(_, Some(envelope))] = batch else {
+        }
+        let [(_, Some(message))] = batch else {
             return Ending::Settled(Verdict::Damaged);
         };
-        let mut envelope = Arc::unwrap_or_clone(envelope);
-        (envelope.at_most_once, envelope.redeliverable) = (false, true);
-        // The message arrived at the queue in this form, so a replay must not change it.
-        envelope.original = weida_bridge::Original::Unavailable;
-        // At the size limit, the message's own headers take precedence.
-        let _: Result<(), _> = envelope.headers.push(QUEUE_HEADER, &*self.path);
-        let (mut source, mut acks) = (route.replay_source(), Vec::new());
-        source.reject(Some(0), envelope, cause, format!("{}: {reason}", self.path));
-        while source.outstanding() > 0 {
-            source.acks(&mut acks).await;
-        }
-        let is_kept = |ack: &weida_bridge::Ack| {
-            let outcome = &ack.outcome;
-            matches!(
-                outcome,
-                Outcome::Unavailable | Outcome::Dropped(DropCause::StoreFull)
-            )
-        };
-        Ending::Settled(match acks.iter().any(is_kept) {
-            true => Verdict::Released,
-            false => Verdict::Done,
+        Ending::Settled(match self.store.dead_letter(message, cause).await {
+            Ok(()) => Verdict::Done,
+            Err(_) => Verdict::Released,
         })
     }
 }

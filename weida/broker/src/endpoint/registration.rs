@@ -5,20 +5,27 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::info;
-use weida::{ErrorCode, IncomingRequest, SUBSCRIPTION_CONTENT_TYPE, TransferMeta};
-use weida_bridge::Untrusted;
+use weida::{ErrorCode, IncomingRequest, PeerIdentity, SUBSCRIPTION_CONTENT_TYPE, TransferMeta};
 use weida_core::filter;
 
-use super::Queue;
-use super::state::subscription_path;
-use crate::config::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
-use crate::listener::acl::Principal;
+use crate::codec::Codec;
+use crate::queue::Queue;
+use crate::state::subscription_path;
 
 /// How long a registration may take, including the requester's part.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum length of the name of a durable subscription.
+pub const MAX_SUBSCRIPTION_NAME_BYTES: usize = 128;
+
+/// Returns whether `name` can name a durable subscription.
+#[must_use]
+pub fn is_subscription_name(name: &str) -> bool {
+    (1..=MAX_SUBSCRIPTION_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
+}
+
 /// Answers a request whose sender may subscribe at the queue's path.
-pub(super) async fn serve(queue: Arc<Queue>, mut request: IncomingRequest) {
+pub(super) async fn serve<C: Codec>(queue: Arc<Queue<C>>, mut request: IncomingRequest) {
     if request.meta().content_type.as_deref() != Some(SUBSCRIPTION_CONTENT_TYPE) {
         return request.refuse(ErrorCode::Unsupported).await;
     }
@@ -29,7 +36,7 @@ pub(super) async fn serve(queue: Arc<Queue>, mut request: IncomingRequest) {
                 info!(
                     code = "QUE005",
                     path = &*queue.path,
-                    peer = %Principal::of(request.meta().peer.as_ref()),
+                    peer = %peer_name(request.meta().peer.as_ref()),
                     reason,
                     "refused a durable subscription"
                 );
@@ -45,9 +52,20 @@ pub(super) async fn serve(queue: Arc<Queue>, mut request: IncomingRequest) {
     let _: Result<Result<(), weida::Error>, _> = timeout(TIMEOUT, answer).await;
 }
 
+fn peer_name(peer: Option<&PeerIdentity>) -> String {
+    match peer.map(PeerIdentity::key) {
+        Some(Some(key)) => key.to_string(),
+        Some(None) => "local principal".to_owned(),
+        None => "anonymous".to_owned(),
+    }
+}
+
 /// Returns the path of the subscription once it is synced, or the reason for the log.
-async fn register(queue: &Queue, request: &mut IncomingRequest) -> Result<String, String> {
-    let Principal::Key(key) = Principal::of(request.meta().peer.as_ref()) else {
+async fn register<C: Codec>(
+    queue: &Queue<C>,
+    request: &mut IncomingRequest,
+) -> Result<String, String> {
+    let Some(key) = request.meta().peer.as_ref().and_then(PeerIdentity::key) else {
         return Err("an anonymous peer cannot own a subscription".to_owned());
     };
     // Allow for the newline that a shell adds.
@@ -55,7 +73,7 @@ async fn register(queue: &Queue, request: &mut IncomingRequest) -> Result<String
     let name = String::from_utf8(name.await.unwrap_or_default()).unwrap_or_default();
     let name = name.strip_suffix('\n').unwrap_or(&name);
     if !is_subscription_name(name) {
-        return Err(format!("the name {:?} is not valid", Untrusted(name)));
+        return Err(format!("the name {name:?} is not valid"));
     }
     let topics = request.meta().topic.as_deref().unwrap_or_default();
     filter::validate(topics).map_err(|error| format!("the filter is not valid: {error}"))?;

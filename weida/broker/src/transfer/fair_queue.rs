@@ -10,7 +10,7 @@ use std::sync::Arc;
 use weida::ConnectionId;
 use weida_core::PeerIdentity;
 
-/// Maximum number of one peer's transfers that a source reads at once.
+/// Maximum number of one peer's transfers that a receiver reads at once.
 const MAX_READS_PER_PEER: usize = 16;
 /// Maximum number of queued transfers per peer. Further ones are rejected.
 const MAX_QUEUED_PER_PEER: usize = 2048;
@@ -22,13 +22,16 @@ const PEER_CLEANUP_THRESHOLD: usize = 1024;
 /// The key for fair queueing: an authenticated peer across all its connections, or an anonymous
 /// peer's connection.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub(crate) enum SenderKey {
+pub enum SenderKey {
+    /// An authenticated peer.
     Peer(PeerIdentity),
+    /// The connection of an anonymous peer.
     Connection(ConnectionId),
 }
 
 impl SenderKey {
-    pub(crate) const fn new(peer: Option<PeerIdentity>, connection: ConnectionId) -> Self {
+    /// Returns the key for a transfer of `peer` on `connection`.
+    pub const fn new(peer: Option<PeerIdentity>, connection: ConnectionId) -> Self {
         match peer {
             Some(peer) => Self::Peer(peer),
             None => Self::Connection(connection),
@@ -38,7 +41,7 @@ impl SenderKey {
 
 /// A queue that serves its peers round-robin, and limits the concurrent reads of each.
 #[derive(Debug)]
-pub(crate) struct FairQueue<K, T> {
+pub struct FairQueue<K, T> {
     peers: HashMap<K, PeerQueue<T>>,
     /// The peers with queued transfers, in round-robin order.
     order: VecDeque<K>,
@@ -56,7 +59,7 @@ struct PeerQueue<T> {
 /// A guard that is held while a transfer is being read.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct ReadPermit {
+pub struct ReadPermit {
     _reading: Arc<()>,
 }
 
@@ -67,9 +70,9 @@ impl<T> PeerQueue<T> {
 }
 
 impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
-    /// Creates a queue for a route with this `capacity`. One peer can read at most half that many
-    /// transfers at once, but always at least one.
-    pub(crate) fn new(capacity: usize) -> Self {
+    /// Creates a queue for a receiver with this `capacity`. One peer can read at most half that
+    /// many transfers at once, but always at least one.
+    pub fn new(capacity: usize) -> Self {
         Self {
             peers: HashMap::new(),
             order: VecDeque::new(),
@@ -82,7 +85,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
     ///
     /// # Errors
     /// Returns the transfer if its peer has too many queued.
-    pub(crate) fn try_push(&mut self, key: K, transfer: T) -> Result<(), T> {
+    pub fn try_push(&mut self, key: K, transfer: T) -> Result<(), T> {
         let peer = self.peers.get(&key);
         if peer.is_some_and(|peer| peer.queued.len() >= MAX_QUEUED_PER_PEER) {
             return Err(transfer);
@@ -93,7 +96,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
 
     /// Queues a transfer regardless of the per-peer limit. The caller bounds the total with
     /// [`is_full`](Self::is_full).
-    pub(crate) fn push(&mut self, key: K, transfer: T) {
+    pub fn push(&mut self, key: K, transfer: T) {
         if self.peers.len() >= PEER_CLEANUP_THRESHOLD && !self.peers.contains_key(&key) {
             self.peers
                 .retain(|_, peer| peer.reading() > 0 || !peer.queued.is_empty());
@@ -110,7 +113,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
     }
 
     /// Drops the queued transfers for which `keep` returns false.
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &T) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&K, &T) -> bool) {
         self.queued = 0;
         self.order.retain(|key| {
             self.peers.get_mut(key).is_some_and(|peer| {
@@ -122,21 +125,22 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
     }
 
     /// Returns the number of queued transfers.
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.queued
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
+    /// Returns whether no transfer is queued.
+    pub const fn is_empty(&self) -> bool {
         self.queued == 0
     }
 
     /// Returns whether the total limit is reached.
-    pub(crate) const fn is_full(&self) -> bool {
+    pub const fn is_full(&self) -> bool {
         self.queued >= MAX_QUEUED
     }
 
     /// Returns the next transfer of the first peer that is below its read limit.
-    pub(crate) fn next(&mut self) -> Option<(ReadPermit, T)> {
+    pub fn pop(&mut self) -> Option<(ReadPermit, T)> {
         let index = self.order.iter().position(|peer| self.may_read(peer))?;
         let key = self.order.remove(index)?;
         let peer = self.peers.get_mut(&key)?;
@@ -169,17 +173,17 @@ mod tests {
         for n in 0..100 {
             queue.try_push("stalls", n).unwrap();
         }
-        let stalled: Vec<_> = std::iter::from_fn(|| queue.next()).collect();
+        let stalled: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(stalled.len(), MAX_READS_PER_PEER);
         for n in 0..3 {
             queue.try_push("a", n).unwrap();
             queue.try_push("b", 10 + n).unwrap();
         }
-        let started: Vec<_> = std::iter::from_fn(|| queue.next().map(|entry| entry.1)).collect();
+        let started: Vec<_> = std::iter::from_fn(|| queue.pop().map(|entry| entry.1)).collect();
         assert_eq!(started, [0, 10, 1, 11, 2, 12]);
-        assert!(queue.next().is_none());
+        assert!(queue.pop().is_none());
         drop(stalled);
-        assert_eq!(queue.next().unwrap().1, MAX_READS_PER_PEER);
+        assert_eq!(queue.pop().unwrap().1, MAX_READS_PER_PEER);
     }
 
     /// Transfers above the per-peer limit are rejected, and idle peers are removed.
@@ -188,14 +192,14 @@ mod tests {
         let mut queue = FairQueue::new(2);
         let accepted = (0..).take_while(|n| queue.try_push(0, *n).is_ok());
         assert_eq!(accepted.count(), MAX_QUEUED_PER_PEER);
-        let first = queue.next().unwrap();
-        assert!(queue.next().is_none(), "a peer gets half of the capacity");
+        let first = queue.pop().unwrap();
+        assert!(queue.pop().is_none(), "a peer gets half of the capacity");
         for peer in 1..5000 {
             queue.try_push(peer, 0).unwrap();
-            assert!(queue.next().is_some());
+            assert!(queue.pop().is_some());
         }
         assert!(queue.peers.len() <= PEER_CLEANUP_THRESHOLD);
         drop(first);
-        assert_eq!(queue.next().unwrap().1, 1);
+        assert_eq!(queue.pop().unwrap().1, 1);
     }
 }

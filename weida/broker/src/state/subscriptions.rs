@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use weida_bridge::adapter::{QueueInfo, QueueKind};
 use weida_core::Fingerprint;
 
 use super::group::{Group, Owner};
-use super::{GroupId, QueueState, SHARED_GROUP, UNCLAIMED_GROUP};
-use crate::routes::queue::store::SubscriptionRow;
+use super::{GroupId, QueueState, QueueStats, SHARED_GROUP, UNCLAIMED_GROUP};
+use crate::codec::Codec;
+use crate::store::SubscriptionRecord;
 
 /// Maximum number of subscriptions that one key may have at a path.
 pub(super) const MAX_PER_KEY: usize = 64;
@@ -30,12 +30,30 @@ pub(crate) enum RegisterError {
     TooManyFilters,
 }
 
+/// The description of a durable subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubscriptionInfo {
+    /// The path at which it is consumed, which the queue chose.
+    pub path: String,
+    /// The name that its owner chose.
+    pub name: String,
+    /// The key of its owner.
+    pub owner: Fingerprint,
+    /// Its topic filter. The entry that holds the messages of lost subscriptions has none.
+    pub filter: Option<String>,
+    /// The time until it is deleted, if it has no consumer.
+    pub expires_in: Option<Duration>,
+    /// Its statistics.
+    pub stats: QueueStats,
+}
+
 /// The differences between the state and the store.
 pub(crate) struct Changes {
     /// Rows to remove.
     pub(crate) released: Vec<u64>,
     /// Subscriptions to write, or to delete if they are `None`.
-    pub(crate) subscriptions: Vec<(GroupId, Option<SubscriptionRow>)>,
+    pub(crate) subscriptions: Vec<(GroupId, Option<SubscriptionRecord>)>,
     /// To signal once `subscriptions` are synced.
     pub(crate) waiters: Vec<oneshot::Sender<()>>,
 }
@@ -45,7 +63,7 @@ pub(crate) fn subscription_path(id: GroupId) -> String {
     format!("/{id:016x}")
 }
 
-impl QueueState {
+impl<C: Codec> QueueState<C> {
     /// Returns the key that owns a subscription.
     pub(crate) fn owner(&self, id: GroupId) -> Option<Fingerprint> {
         Some(self.groups.get(&id)?.owner.as_ref()?.key)
@@ -124,7 +142,12 @@ impl QueueState {
     }
 
     /// Adds a stored subscription.
-    pub(crate) fn restore_subscription(&mut self, id: GroupId, row: SubscriptionRow, now: Instant) {
+    pub(crate) fn restore_subscription(
+        &mut self,
+        id: GroupId,
+        row: SubscriptionRecord,
+        now: Instant,
+    ) {
         let Ok(key) = row.key.parse() else { return };
         let absent = Duration::from_millis(row.absent_millis);
         // The log may be empty, and must not reuse the numbers that this position has passed.
@@ -173,7 +196,7 @@ impl QueueState {
 
     /// Adds `elapsed` to the absence of each subscription without a consumer. Deletes those that
     /// have expired, and returns their descriptions.
-    pub(crate) fn expire(&mut self, elapsed: Duration, now: Instant) -> Vec<QueueInfo> {
+    pub(crate) fn expire(&mut self, elapsed: Duration, now: Instant) -> Vec<SubscriptionInfo> {
         let (expiry, mut expired) = (self.limits.expiry, Vec::new());
         for (id, group) in &mut self.groups {
             let is_absent = !group.has_consumers();
@@ -246,11 +269,11 @@ impl QueueState {
         consumers.flat_map(|consumer| consumer.unsettled.iter().copied())
     }
 
-    fn row(&self, id: GroupId) -> Option<SubscriptionRow> {
+    fn row(&self, id: GroupId) -> Option<SubscriptionRecord> {
         let group = self.groups.get(&id)?;
         let owner = group.owner.as_ref()?;
         let ready = group.ready.iter().copied();
-        Some(SubscriptionRow {
+        Some(SubscriptionRecord {
             key: owner.key.to_string(),
             name: owner.name.clone(),
             filters: group.filters.clone(),
@@ -261,28 +284,26 @@ impl QueueState {
     }
 
     /// Returns the figures of a subscription.
-    pub(crate) fn describe(&mut self, id: GroupId, now: Instant) -> Option<QueueInfo> {
+    pub(crate) fn describe(&mut self, id: GroupId, now: Instant) -> Option<SubscriptionInfo> {
         let unread = self.groups.get_mut(&id)?.seek(&self.log);
         let group = self.groups.get(&id)?;
         let (owner, unsettled) = (group.owner.as_ref()?, self.unsettled(group));
         let waiting = group.ready.first().copied().or(unread);
         let remaining = self.limits.expiry.saturating_sub(owner.absent);
-        Some(QueueInfo {
+        Some(SubscriptionInfo {
             path: subscription_path(id),
-            kind: QueueKind::Subscription,
-            name: Some(owner.name.clone()),
-            peer: Some(owner.key.to_string()),
+            name: owner.name.clone(),
+            owner: owner.key,
             filter: group.filters.last().map(|(_, filter)| filter.clone()),
-            messages: group.messages,
-            bytes: group.bytes,
-            unacknowledged: unsettled.clone().count() as u64,
-            max_messages: self.limits.max_messages,
-            max_bytes: self.limits.max_bytes,
-            consumers: group.consumers.len() as u64,
-            oldest_age_seconds: self.log.age(unsettled.chain(waiting).min(), now),
-            expires_in_seconds: (!group.has_consumers()).then_some(remaining.as_secs()),
-            dropped: group.dropped,
-            ..QueueInfo::default()
+            expires_in: (!group.has_consumers()).then_some(remaining),
+            stats: QueueStats {
+                messages: group.messages,
+                bytes: group.bytes,
+                unacknowledged: unsettled.clone().count() as u64,
+                consumers: group.consumers.len() as u64,
+                oldest_age: self.log.age(unsettled.chain(waiting).min(), now),
+                dropped: group.dropped,
+            },
         })
     }
 }

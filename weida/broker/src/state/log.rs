@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
+use smart_default::SmartDefault;
 use tokio::time::Instant;
-use weida_bridge::Envelope;
+
+use crate::codec::Codec;
 
 /// Limits of the cache, which saves reading the store while consumers keep up.
 const CACHE_MESSAGES: usize = 4096;
@@ -14,7 +17,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 
 /// The index entry of one message.
 pub(super) struct Row {
-    /// The topic as filters see it, at most 256 bytes.
+    /// The topic as filters see it.
     pub(super) topic: Arc<str>,
     pub(super) size: u32,
     /// The number of groups that hold the message.
@@ -22,28 +25,22 @@ pub(super) struct Row {
     received_at: Instant,
 }
 
-#[derive(Default)]
-pub(super) struct Log {
+#[derive(SmartDefault)]
+pub(super) struct Log<C: Codec> {
     rows: BTreeMap<u64, Row>,
     pub(super) bytes: u64,
     pub(super) next_seq: u64,
     /// Messages below this sequence number are synced, and may be delivered.
     pub(super) committed: u64,
     /// Messages to write to the store.
-    pub(super) pending: Vec<(u64, Arc<Envelope>)>,
+    pub(super) pending: Vec<(u64, Arc<C::Message>)>,
     /// Rows to remove from the store.
     pub(super) released: Vec<u64>,
-    cache: BTreeMap<u64, Arc<Envelope>>,
+    cache: BTreeMap<u64, Arc<C::Message>>,
     cache_bytes: u64,
 }
 
-/// Returns the size that counts toward a queue's `max_bytes`.
-pub(crate) fn size_of(envelope: &Envelope) -> u32 {
-    let size = envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes();
-    u32::try_from(size).unwrap_or(u32::MAX)
-}
-
-impl Log {
+impl<C: Codec> Log<C> {
     pub(super) fn len(&self) -> u64 {
         self.rows.len() as u64
     }
@@ -60,13 +57,13 @@ impl Log {
         self.rows.keys().next().copied()
     }
 
-    /// Returns the age of a message in seconds.
-    pub(super) fn age(&self, seq: Option<u64>, now: Instant) -> Option<f64> {
+    /// Returns the age of a message.
+    pub(super) fn age(&self, seq: Option<u64>, now: Instant) -> Option<Duration> {
         let received_at = self.row(seq?)?.received_at;
-        Some(now.saturating_duration_since(received_at).as_secs_f64())
+        Some(now.saturating_duration_since(received_at))
     }
 
-    pub(super) fn cached(&self, seq: u64) -> Option<Arc<Envelope>> {
+    pub(super) fn cached(&self, seq: u64) -> Option<Arc<C::Message>> {
         self.cache.get(&seq).cloned()
     }
 
@@ -90,17 +87,17 @@ impl Log {
     }
 
     /// Adds a new message.
-    pub(super) fn push(&mut self, topic: &str, holders: u32, envelope: Arc<Envelope>) {
-        let (seq, size) = (self.next_seq, size_of(&envelope));
+    pub(super) fn push(&mut self, topic: &str, holders: u32, message: Arc<C::Message>) {
+        let (seq, size) = (self.next_seq, C::size(&message));
         self.next_seq += 1;
-        self.insert(seq, topic, size, holders, envelope.received_at);
-        self.cache.insert(seq, Arc::clone(&envelope));
+        self.insert(seq, topic, size, holders, C::received_at(&message));
+        self.cache.insert(seq, Arc::clone(&message));
         self.cache_bytes += u64::from(size);
-        self.pending.push((seq, envelope));
+        self.pending.push((seq, message));
         while (self.cache.len() > CACHE_MESSAGES || self.cache_bytes > CACHE_BYTES)
             && let Some((_, evicted)) = self.cache.pop_first()
         {
-            self.cache_bytes -= u64::from(size_of(&evicted));
+            self.cache_bytes -= u64::from(C::size(&evicted));
         }
     }
 

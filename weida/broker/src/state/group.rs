@@ -16,6 +16,7 @@ use weida_core::{Fingerprint, filter};
 
 use super::log::Log;
 use super::{ConsumerKey, QueueLimits};
+use crate::codec::Codec;
 
 pub(super) struct Group {
     /// `None` for the group of a plain queue.
@@ -125,7 +126,7 @@ impl Group {
     }
 
     /// Moves the cursor to the next committed message that the group holds, and returns it.
-    pub(super) fn seek(&mut self, log: &Log) -> Option<u64> {
+    pub(super) fn seek(&mut self, log: &Log<impl Codec>) -> Option<u64> {
         let mut rows = log.range(self.cursor..log.committed);
         let next = rows.find(|(seq, row)| self.matches(**seq, &row.topic));
         let next = next.map(|(seq, _)| *seq);
@@ -134,7 +135,7 @@ impl Group {
     }
 
     /// Takes the oldest committed message that no consumer holds.
-    pub(super) fn take_oldest(&mut self, log: &Log) -> Option<u64> {
+    pub(super) fn take_oldest(&mut self, log: &Log<impl Codec>) -> Option<u64> {
         self.ready.pop_first().or_else(|| {
             let seq = self.seek(log)?;
             self.cursor = seq + 1;
@@ -144,7 +145,12 @@ impl Group {
 
     /// Returns the oldest waiting message that matches a consumer's `filter`, and leaves it in
     /// `ready`. No message below `from` matches, and `from` advances.
-    pub(super) fn peek(&mut self, log: &Log, filter: &str, from: &mut u64) -> Option<u64> {
+    pub(super) fn peek(
+        &mut self,
+        log: &Log<impl Codec>,
+        filter: &str,
+        from: &mut u64,
+    ) -> Option<u64> {
         let is_wanted = |seq: u64| {
             let matches = |row: &super::log::Row| filter::matches(&row.topic, filter);
             filter.is_empty() || log.row(seq).is_some_and(matches)

@@ -2,6 +2,11 @@
 //!
 //! The task never waits for a peer, so a producer or consumer that stalls delays only itself.
 
+mod consumer;
+mod host;
+mod producers;
+mod registration;
+
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,6 +14,7 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, unfold};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Notify, watch};
@@ -18,16 +24,15 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{
     Acceptor, Consumer, ConsumerId, CreditGrant, ErrorCode, Incoming, IncomingRequest, codes,
 };
-use weida_bridge::BoxFuture;
-use weida_bridge::adapter::DeliveryReports;
 
-use super::consumer::ConsumerTask;
-use super::producers::Producers;
-use super::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
-use super::{Queue, QueueLease, registration};
-use crate::fair_queue::{FairQueue, SenderKey};
-use crate::listener::Listener;
-use crate::routes::route::WeidaRoute;
+use self::consumer::ConsumerTask;
+pub use self::host::{Host, Inlet, InletResult};
+use self::producers::Producers;
+pub use self::registration::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
+use crate::codec::Codec;
+use crate::queue::Queue;
+use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
+use crate::transfer::{FairQueue, SenderKey};
 
 /// Maximum number of events that are handled before the reads and confirmations get a turn.
 const BATCH: usize = 128;
@@ -41,19 +46,6 @@ const TICK: Duration = Duration::from_secs(1);
 /// How long a stopping endpoint waits for the reports of the messages that it has sent.
 const STOP_GRACE: Duration = Duration::from_millis(100);
 
-/// The settings of an endpoint that a reload can change.
-#[derive(Clone)]
-pub(super) struct EndpointConfig {
-    pub(super) listener: Listener,
-    /// The route that counts and dead-letters the messages that cannot be read.
-    pub(super) route: Arc<WeidaRoute>,
-    /// The route whose source is the queue's own path. Producers' messages pass through it.
-    pub(super) inlet: Option<Arc<WeidaRoute>>,
-    pub(super) max_message_bytes: usize,
-    /// Cancelled when the gateway accepts no more messages.
-    pub(super) stop_sources: CancellationToken,
-}
-
 /// One SUBSCRIBE of a peer.
 struct Subscriber {
     consumer: Consumer,
@@ -62,9 +54,9 @@ struct Subscriber {
     key: Option<ConsumerKey>,
 }
 
-struct Endpoint {
-    queue: Arc<Queue>,
-    listener: Listener,
+struct Endpoint<C: Codec, H> {
+    queue: Arc<Queue<C>>,
+    host: H,
     /// The events of all bound paths, each with its group. `None` is the registration path.
     events: SelectAll<BoxStream<'static, (Option<GroupId>, Incoming)>>,
     /// The paths with consumers. Dropping the guard ends the events of a path.
@@ -79,18 +71,43 @@ struct Endpoint {
     hasher: RandomState,
 }
 
-/// Serves `acceptor` until `stop` is cancelled or the sender of `configs` is dropped.
-pub(super) async fn run(
-    lease: Arc<QueueLease>,
+impl<C: Codec> Queue<C> {
+    /// Serves producers and consumers until `stop` is cancelled, and then disconnects the
+    /// consumers. `acceptor` must be bound at the queue's path on the listener of `host`.
+    ///
+    /// A queue can be served on several listeners at once.
+    pub async fn serve(
+        self: &Arc<Self>,
+        acceptor: impl Into<Arc<Acceptor>>,
+        host: impl Host<C::Message>,
+        stop: CancellationToken,
+    ) {
+        let (_sender, hosts) = watch::channel(host);
+        self.serve_reloadable(acceptor.into(), hosts, stop).await;
+    }
+
+    /// Like [`serve`](Self::serve), with a host that can be replaced. This also ends when the
+    /// sender of `hosts` is dropped.
+    pub async fn serve_reloadable<H: Host<C::Message>>(
+        self: &Arc<Self>,
+        acceptor: Arc<Acceptor>,
+        hosts: watch::Receiver<H>,
+        stop: CancellationToken,
+    ) {
+        Box::pin(run(self, acceptor, hosts, stop)).await;
+    }
+}
+
+async fn run<C: Codec, H: Host<C::Message>>(
+    queue: &Arc<Queue<C>>,
     acceptor: Arc<Acceptor>,
-    mut configs: watch::Receiver<EndpointConfig>,
+    mut hosts: watch::Receiver<H>,
     stop: CancellationToken,
 ) {
-    let (queue, config) = (&lease.queue, configs.borrow_and_update().clone());
-    let mut endpoint = Endpoint::new(Arc::clone(queue), config.listener.clone(), acceptor);
-    let reports = DeliveryReports::default();
-    let mut producers = Producers::new(queue, config, &reports);
-    let (mut room, mut subscriptions) = (queue.room.subscribe(), queue.subscriptions.subscribe());
+    let host = hosts.borrow_and_update().clone();
+    let mut endpoint = Endpoint::new(Arc::clone(queue), host.clone(), acceptor);
+    let mut producers = Producers::new(queue, host);
+    let (mut room, mut subscriptions) = (queue.watch_room(), queue.subscriptions.subscribe());
     subscriptions.mark_changed();
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -102,18 +119,18 @@ pub(super) async fn run(
         tokio::select! {
             biased;
             () = &mut stopped => break,
-            changed = configs.changed() => {
+            changed = hosts.changed() => {
                 if changed.is_err() {
                     break;
                 }
-                let config = configs.borrow_and_update().clone();
-                endpoint.reauthorize(config.listener.clone());
-                producers.configure(config);
+                let host = hosts.borrow_and_update().clone();
+                endpoint.reauthorize(host.clone());
+                producers.configure(host);
             }
             Ok(()) = subscriptions.changed(), if queue.has_subscriptions => {
                 endpoint.bind_subscriptions();
             }
-            () = queue.loaded.cancelled(), if !is_loaded => is_loaded = true,
+            () = queue.loaded(), if !is_loaded => is_loaded = true,
             now = tick.tick() => {
                 endpoint.forget_stale(now);
                 producers.refuse_waiting();
@@ -139,11 +156,11 @@ pub(super) async fn run(
     endpoint.stop().await;
 }
 
-impl Endpoint {
-    fn new(queue: Arc<Queue>, listener: Listener, acceptor: Arc<Acceptor>) -> Self {
+impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
+    fn new(queue: Arc<Queue<C>>, host: H, acceptor: Arc<Acceptor>) -> Self {
         let mut endpoint = Self {
             queue,
-            listener,
+            host,
             events: SelectAll::new(),
             paths: BTreeMap::new(),
             subscribers: HashMap::new(),
@@ -181,14 +198,14 @@ impl Endpoint {
         self.subscribers.retain(|(id, _), _| exists(id));
         for &id in &ids {
             if !self.paths.contains_key(&id)
-                && let Some(acceptor) = self.listener.acceptor(&subscription_path(id))
+                && let Some(acceptor) = self.host.bind(&subscription_path(id))
             {
                 self.listen(Some(id), acceptor);
             }
         }
     }
 
-    fn handle(&mut self, event: (Option<GroupId>, Incoming), producers: &mut Producers<'_>) {
+    fn handle(&mut self, event: (Option<GroupId>, Incoming), producers: &mut Producers<'_, C, H>) {
         match event {
             (Some(SHARED_GROUP), Incoming::Stream(transfer)) => producers.accept(transfer, None),
             (Some(SHARED_GROUP), Incoming::Exchange(mut request)) => {
@@ -207,9 +224,11 @@ impl Endpoint {
     }
 
     fn queue_registration(&mut self, request: IncomingRequest) {
-        let (meta, acl) = (request.meta(), self.listener.acl());
+        let meta = request.meta();
         let filter = meta.topic.as_deref().unwrap_or_default();
-        if !acl.may_consume(meta.peer.as_ref(), &self.queue.path, filter)
+        if !self
+            .host
+            .authorize_consumer(meta.peer.as_ref(), &self.queue.path, filter)
             || self.unanswered.is_full()
         {
             return refuse(request, ErrorCode::Rejected);
@@ -221,7 +240,7 @@ impl Endpoint {
     }
 
     fn start_registrations(&mut self) {
-        while let Some((permit, request)) = self.unanswered.next() {
+        while let Some((permit, request)) = self.unanswered.pop() {
             let served = registration::serve(Arc::clone(&self.queue), request);
             self.registrations
                 .push(served.map(|()| drop(permit)).boxed());
@@ -238,8 +257,10 @@ impl Endpoint {
             return;
         }
         let early = self.early_grants.remove(&(group, id, filter.to_owned()));
-        let (acl, peer) = (self.listener.acl(), consumer.peer());
-        let is_allowed = acl.may_consume(peer.as_ref(), &self.queue.path, filter);
+        let peer = consumer.peer();
+        let is_allowed = self
+            .host
+            .authorize_consumer(peer.as_ref(), &self.queue.path, filter);
         let mut subscriber = Subscriber {
             consumer,
             limit: early.map_or(0, |(limit, _)| limit),
@@ -345,13 +366,13 @@ impl Endpoint {
     }
 
     fn is_allowed(&self, consumer: &Consumer) -> bool {
-        let acl = self.listener.acl();
-        acl.is_subscribe_allowed(consumer.peer().as_ref(), &self.queue.path)
+        self.host
+            .may_consume(consumer.peer().as_ref(), &self.queue.path)
     }
 
-    /// Applies the listener's current ACL to all subscribers.
-    fn reauthorize(&mut self, listener: Listener) {
-        self.listener = listener;
+    /// Applies the rules of a new host to all subscribers.
+    fn reauthorize(&mut self, host: H) {
+        self.host = host;
         for consumer in self.attached.values() {
             // Only closing the connection takes back the messages that it holds.
             if !self.is_allowed(consumer) {

@@ -1,4 +1,4 @@
-//! Detects gaps in the sequence numbers that a pushing gateway attaches to the messages of each
+//! Detects gaps in the sequence numbers that a sender attaches to the messages of each
 //! ordering key.
 //!
 //! After a gap, a sequence is *interrupted*: its messages are rejected until the sender restarts it
@@ -16,14 +16,14 @@ const GENERATION_SIZE: usize = 8192;
 /// The next expected number of each recently used sequence, or `None` if the sequence is
 /// interrupted.
 #[derive(Debug, SmartDefault)]
-pub(crate) struct Sequences<K> {
+pub struct Sequences<K> {
     current: HashMap<K, Option<u64>>,
     previous: HashMap<K, Option<u64>>,
 }
 
 impl<K: Copy + Eq + Hash> Sequences<K> {
     /// Returns whether `number` starts or continues a sequence. Any other number interrupts it.
-    pub(crate) fn advance(&mut self, id: K, number: u64) -> bool {
+    pub fn advance(&mut self, id: K, number: u64) -> bool {
         if number != 0 && self.get(id) != Some(Some(number)) {
             self.interrupt(id);
             return false;
@@ -33,19 +33,21 @@ impl<K: Copy + Eq + Hash> Sequences<K> {
     }
 
     /// Makes a known sequence reject all numbers until it restarts.
-    pub(crate) fn interrupt(&mut self, id: K) {
+    pub fn interrupt(&mut self, id: K) {
         if self.get(id).is_some() {
             self.set(id, None);
         }
     }
 
-    pub(crate) fn interrupt_all(&mut self) {
+    /// Interrupts all known sequences.
+    pub fn interrupt_all(&mut self) {
         for next in self.current.values_mut().chain(self.previous.values_mut()) {
             *next = None;
         }
     }
 
-    pub(crate) fn is_interrupted(&self, id: K) -> bool {
+    /// Returns whether a sequence rejects all numbers until it restarts.
+    pub fn is_interrupted(&self, id: K) -> bool {
         self.get(id) == Some(None)
     }
 

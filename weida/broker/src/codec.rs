@@ -1,0 +1,209 @@
+//! The type of a queue's messages, and its conversion from and to weida transfers.
+
+use std::borrow::Cow;
+use std::hash::RandomState;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida::{IncomingMeta, TransferMeta, codes};
+use weida_core::topic::MAX_TOPIC_BYTES;
+
+/// The type of a queue's messages, and its wire format.
+///
+/// Implement this to keep more of a transfer than [`RawCodec`] does. The provided methods are for
+/// a format that uses header extensions.
+pub trait Codec: 'static {
+    /// A message, as the queue and its store hold it.
+    type Message: Send + Sync + 'static;
+
+    /// Returns the topic that filters are matched against.
+    fn topic(message: &Self::Message) -> Cow<'_, str>;
+
+    /// Returns the size that counts toward a queue's `max_bytes`.
+    fn size(message: &Self::Message) -> u32;
+
+    /// Returns when the message was received.
+    fn received_at(message: &Self::Message) -> Instant;
+
+    /// Creates a message without a payload from the header of a transfer.
+    fn decode(meta: &IncomingMeta, now: Instant) -> Self::Message;
+
+    /// Completes a message with the `bytes` of its transfer, and returns the size of its payload.
+    /// Returns `None` if the bytes are malformed.
+    fn set_payload(message: &mut Self::Message, meta: &IncomingMeta, bytes: Bytes)
+    -> Option<usize>;
+
+    /// Encodes a message for a consumer, or returns `None` to dead-letter it.
+    ///
+    /// `has_capability` is [`weida::Consumer::has_capability`]. `hasher` is the same for all
+    /// messages of the consumer, and serves to derive ordering keys.
+    fn encode(
+        message: &Self::Message,
+        has_capability: bool,
+        hasher: &RandomState,
+    ) -> Option<Outgoing>;
+
+    /// Returns whether the message must be discarded instead of being delivered.
+    fn is_expired(_message: &Self::Message, _now: Instant) -> bool {
+        false
+    }
+
+    /// Returns whether the message has metadata that may exceed a consumer's header limit.
+    fn has_headers(_message: &Self::Message) -> bool {
+        false
+    }
+
+    /// Returns how many bytes of metadata may precede the payload of a transfer.
+    fn max_prefix_bytes(_meta: &IncomingMeta) -> usize {
+        0
+    }
+
+    /// Returns the key within which the transfers of one connection keep their order. Those without
+    /// a key share one.
+    fn ordering_key(_meta: &IncomingMeta) -> Option<u64> {
+        None
+    }
+
+    /// Returns the position of a transfer, if its sender numbers them.
+    fn sequence(_meta: &IncomingMeta) -> Option<Sequence> {
+        None
+    }
+
+    /// Interprets the code with which a consumer has refused a message.
+    fn refusal_action(code: u64) -> RefusalAction {
+        match code {
+            codes::REJECTED => RefusalAction::DeadLetter,
+            _ => RefusalAction::Release,
+        }
+    }
+}
+
+/// A message in its wire format.
+#[derive(Debug)]
+pub struct Outgoing {
+    /// The header. The queue sets its length and its report.
+    pub meta: TransferMeta,
+    /// The bytes to write before the payload.
+    pub prefix: Option<Bytes>,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+/// The handling of a message that a consumer has refused.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum RefusalAction {
+    /// Dead-letters the message.
+    DeadLetter,
+    /// Removes the message.
+    Discard,
+    /// Delivers the message again, without counting an attempt.
+    Release,
+}
+
+/// The position of a transfer among those of one sender and ordering key.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Sequence {
+    /// Identifies the sender and the ordering key.
+    pub id: u64,
+    /// Counts from 0, and restarts when the ordering key has no unconfirmed transfer.
+    pub number: u64,
+}
+
+/// An error while reading a transfer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ReadError {
+    /// The payload exceeds the size limit.
+    TooLarge,
+    /// [`Codec::set_payload`] has rejected the bytes.
+    Malformed,
+    /// The sender reset the stream, or the connection ended.
+    Incomplete,
+    /// The sender stopped sending in the middle of the payload.
+    Stalled,
+}
+
+impl ReadError {
+    /// Returns the code with which the transfer is refused in a delivery report.
+    #[must_use]
+    pub const fn code(self) -> u64 {
+        match self {
+            Self::TooLarge => 64,
+            Self::Malformed => codes::REJECTED,
+            Self::Incomplete | Self::Stalled => codes::CANCELED,
+        }
+    }
+}
+
+/// The message of [`RawCodec`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Message {
+    /// The topic, or an empty string. A message whose topic exceeds 256 bytes is dead-lettered.
+    pub topic: String,
+    /// The media type, with the same limit.
+    pub content_type: Option<String>,
+    /// The payload.
+    pub payload: Bytes,
+    /// When the message was received. It only affects the age in a queue's statistics.
+    pub received_at: Instant,
+}
+
+impl Message {
+    /// Creates a message without a content type.
+    #[must_use]
+    pub fn new(topic: impl Into<String>, payload: impl Into<Bytes>) -> Self {
+        Self {
+            topic: topic.into(),
+            content_type: None,
+            payload: payload.into(),
+            received_at: Instant::now(),
+        }
+    }
+}
+
+/// The codec that keeps the topic, content type and payload of a transfer.
+#[derive(Clone, Copy, Debug)]
+pub struct RawCodec;
+
+impl Codec for RawCodec {
+    type Message = Message;
+
+    fn topic(message: &Message) -> Cow<'_, str> {
+        Cow::Borrowed(&message.topic)
+    }
+
+    fn size(message: &Message) -> u32 {
+        u32::try_from(message.payload.len() + message.topic.len()).unwrap_or(u32::MAX)
+    }
+
+    fn received_at(message: &Message) -> Instant {
+        message.received_at
+    }
+
+    fn decode(meta: &IncomingMeta, now: Instant) -> Message {
+        Message {
+            topic: meta.topic.clone().unwrap_or_default(),
+            content_type: meta.content_type.clone(),
+            payload: Bytes::new(),
+            received_at: now,
+        }
+    }
+
+    fn set_payload(message: &mut Message, _: &IncomingMeta, bytes: Bytes) -> Option<usize> {
+        message.payload = bytes;
+        Some(message.payload.len())
+    }
+
+    fn encode(message: &Message, _: bool, _: &RandomState) -> Option<Outgoing> {
+        let content_type_bytes = message.content_type.as_ref().map_or(0, String::len);
+        let fits = message.topic.len().max(content_type_bytes) <= MAX_TOPIC_BYTES;
+        fits.then(|| Outgoing {
+            meta: TransferMeta {
+                topic: (!message.topic.is_empty()).then(|| message.topic.clone()),
+                content_type: message.content_type.clone(),
+                ..TransferMeta::default()
+            },
+            prefix: None,
+            payload: message.payload.clone(),
+        })
+    }
+}

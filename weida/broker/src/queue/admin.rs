@@ -1,0 +1,92 @@
+//! A queue's statistics, and the operations of an operator.
+
+use std::sync::atomic::AtomicU64;
+
+use tokio::time::Instant;
+
+use super::Queue;
+use crate::codec::Codec;
+use crate::state::{GroupId, QueueLimits, QueueStats, SubscriptionInfo, subscription_path};
+
+/// The events of a queue since it was created.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct QueueCounters {
+    /// Deliveries that a consumer acknowledged.
+    pub acknowledged: AtomicU64,
+    /// Deliveries that a consumer requeued or rejected, or whose connection ended.
+    pub returned: AtomicU64,
+    /// Messages of peers that were refused because the queue or store was full.
+    pub refused: AtomicU64,
+    /// Messages that expired in the queue.
+    pub expired: AtomicU64,
+}
+
+impl<C: Codec> Queue<C> {
+    /// Returns the current limits.
+    #[must_use]
+    pub fn limits(&self) -> QueueLimits {
+        self.state.lock().limits
+    }
+
+    /// Changes the limits. Messages beyond lowered limits stay.
+    pub fn set_limits(&self, limits: QueueLimits) {
+        self.update(|state, _| state.set_limits(limits));
+    }
+
+    /// Returns the event counters.
+    #[must_use]
+    pub const fn counters(&self) -> &QueueCounters {
+        &self.counters
+    }
+
+    /// Returns the statistics of the whole path, which count each message once.
+    #[must_use]
+    pub fn stats(&self) -> QueueStats {
+        self.state.lock().totals(Instant::now())
+    }
+
+    /// Returns the number of durable subscriptions.
+    #[must_use]
+    pub fn subscription_count(&self) -> usize {
+        self.state.lock().group_ids().len() - usize::from(!self.has_subscriptions)
+    }
+
+    /// Describes the durable subscriptions. The list is empty until the queue is loaded.
+    #[must_use]
+    pub fn subscriptions(&self) -> Vec<SubscriptionInfo> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        // While the queue is loading, the positions must not move.
+        let ids = state.group_ids().into_iter().filter(|_| self.is_loaded());
+        ids.filter_map(|id| state.describe(id, now)).collect()
+    }
+
+    /// Deletes the messages that no consumer holds, and returns their number. `path` is that of the
+    /// queue or of one subscription. Returns `None` for any other path.
+    pub fn purge(&self, path: &str) -> Option<usize> {
+        let ids = match path == &*self.path {
+            true => self.state.lock().group_ids(),
+            false => vec![self.subscription_at(path)?],
+        };
+        if !self.is_loaded() {
+            return Some(0);
+        }
+        let purge = |id| self.update(|state, _| state.purge(id));
+        Some(ids.into_iter().map(purge).sum())
+    }
+
+    /// Deletes the subscription at `path`, disconnects its consumer, and returns the number of its
+    /// messages. Returns `None` if there is no such subscription.
+    pub fn delete_subscription(&self, path: &str) -> Option<usize> {
+        let id = self.subscription_at(path).filter(|_| self.is_loaded())?;
+        let messages = self.update(|state, _| state.delete(id));
+        self.subscriptions.send_replace(());
+        messages
+    }
+
+    fn subscription_at(&self, path: &str) -> Option<GroupId> {
+        let id = GroupId::from_str_radix(path.strip_prefix('/')?, 16).ok()?;
+        self.state.lock().owner(id)?;
+        (subscription_path(id) == path).then_some(id)
+    }
+}

@@ -1,0 +1,111 @@
+//! The interface between a queue and its storage.
+
+mod memory;
+
+use std::error::Error;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+pub use self::memory::MemoryStore;
+
+/// A failure of a [`QueueStore`].
+pub type StoreError = Box<dyn Error + Send + Sync>;
+
+/// The result of a [`QueueStore`] call.
+pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+
+/// The storage of one queue: its messages by sequence number, its durable subscriptions by ID, and
+/// its dead letters. Only one queue may run on a store at a time.
+///
+/// Several calls of [`read`](Self::read) and [`dead_letter`](Self::dead_letter) may run at once,
+/// and at most one of each other method.
+pub trait QueueStore<M>: Send + Sync + 'static {
+    /// Returns whether the store survives a restart. If so, producers are told that their messages
+    /// are [`Stored`](weida::Acknowledgement::Stored), and otherwise that they are accepted.
+    fn is_durable(&self) -> bool;
+
+    /// Describes the next messages in order, starting at the sequence number `from`. The store
+    /// chooses how many. An empty page is the end. After an error, the queue calls this again.
+    fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>>;
+
+    /// Writes messages and syncs them. After an error, all or none of them may exist.
+    fn append(&self, messages: Vec<(u64, Arc<M>)>) -> StoreFuture<'_, ()>;
+
+    /// Reads messages, and omits those that are missing or damaged. An error ends the deliveries to
+    /// a consumer, so the store should retry temporary failures itself.
+    fn read(&self, seqs: Vec<u64>) -> StoreFuture<'_, Vec<(u64, Arc<M>)>>;
+
+    /// Removes messages, some of which may not exist. The queue does not retry this. A message that
+    /// stays may be delivered again after a restart.
+    fn remove(&self, seqs: Vec<u64>) -> StoreFuture<'_, ()>;
+
+    /// Reads all subscriptions with their IDs. A damaged one is `None`, and the queue then keeps
+    /// all messages for it. After an error, the queue calls this again.
+    fn subscriptions(&self) -> StoreFuture<'_, Vec<Option<(u64, SubscriptionRecord)>>>;
+
+    /// Writes subscriptions, and deletes those that are `None`. Without `sync`, a power failure may
+    /// undo the write. After an error, the queue calls this again.
+    fn save_subscriptions<'a>(
+        &'a self,
+        changes: &'a [(u64, Option<SubscriptionRecord>)],
+        sync: bool,
+    ) -> StoreFuture<'a, ()>;
+
+    /// Keeps or discards a message that cannot be delivered. After an error, the message stays in
+    /// the queue and is delivered again.
+    fn dead_letter(&self, message: Arc<M>, cause: DeadLetterCause) -> StoreFuture<'_, ()>;
+
+    /// Reports the size of the queue's messages, so that the store can enforce a quota.
+    fn set_stored_bytes(&self, _bytes: u64) {}
+}
+
+/// The description of a stored message. A queue keeps one in memory for each message.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct IndexEntry {
+    /// The sequence number.
+    pub seq: u64,
+    /// The result of [`Codec::topic`](crate::Codec::topic).
+    pub topic: String,
+    /// The result of [`Codec::size`](crate::Codec::size).
+    pub size: u32,
+    /// When the message was received. It only affects the age in the queue's statistics.
+    pub received_at: Instant,
+}
+
+/// A stored durable subscription.
+// The gateway's stored format depends on the order and the types of these fields.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct SubscriptionRecord {
+    /// The fingerprint of the owner's key.
+    pub key: String,
+    /// The name that the owner chose.
+    pub name: String,
+    /// Each filter with the first sequence number to which it applies, oldest first.
+    pub filters: Vec<(u64, String)>,
+    /// The subscription holds all matching messages from this sequence number on.
+    pub cursor: u64,
+    /// The messages below `cursor` that it still holds.
+    pub unsettled: Vec<u64>,
+    /// How long it has been without a consumer while the queue was running.
+    pub absent_millis: u64,
+}
+
+/// The reason why a message is dead-lettered.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum DeadLetterCause {
+    /// A consumer has rejected the message with this code.
+    #[error("a consumer rejected the message with code {0}")]
+    Rejected(u64),
+    /// [`Codec::encode`](crate::Codec::encode) has failed.
+    #[error("the message cannot be encoded for its consumer")]
+    Unencodable,
+    /// Consumers have requeued the message this many times.
+    #[error("consumers failed to process this message {0} times")]
+    Requeued(u32),
+    /// This many connections were lost with the message in flight.
+    #[error("{0} connections of consumers ended with this message in flight")]
+    ConnectionsLost(u32),
+}
