@@ -111,7 +111,7 @@ pub fn session(session: StoredKey) -> Bytes {
 /// Returns the key of the spare copy, if `key` is that of a session or subscription.
 #[must_use]
 pub fn spare_of(key: &[u8]) -> Option<Bytes> {
-    let (&table, rest) = owner_of(key).and(key.split_first())?;
+    let (&table, rest) = key.split_first().filter(|_| owner_of(key).is_some())?;
     let has_spare = table == Table::Session as u8 || table == Table::Filter as u8;
     has_spare.then(|| Table::Spare.key(&[rest]))
 }
