@@ -1,5 +1,8 @@
 //! The [`Adapter`] for NATS brokers.
 
+mod probe;
+
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,23 +11,21 @@ use tracing::{Instrument, error, error_span, field};
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
-    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, OpenedLog,
-    ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
+    SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::store::LogSpec;
 use weida_bridge::{Level, LossDescription, RouteId, TaskScope, report};
 
 use crate::NATS;
-use crate::bridge::{self, IdleHandler, reserved_subjects};
-use crate::client::{self, Broker, RouteConnector, RouteHandler};
+use crate::client::{Broker, RouteConnector, RouteHandler};
 use crate::codec::Subject;
 use crate::config::{
-    BrokerOptions, KvOperation, SinkConfig, SourceConfig, Target, assign_default_consumers,
-    check_sources,
+    BrokerOptions, KvOperation, SinkConfig, SourceConfig, StreamReader, Target, check_sources,
 };
 use crate::metrics::BrokerMetrics;
+use crate::routes::{self, IdleHandler, reserved_subjects};
 
 /// The highest `max_payload` that a server accepts.
 const MAX_PAYLOAD: usize = 64 << 20;
@@ -87,7 +88,7 @@ impl Adapter for NatsAdapter {
         source.check(&broker.options.nats.inbox_prefix, cx.section, out);
         let mut caps = SourceCaps {
             filters: source.subject.iter().map(Subject::to_string).collect(),
-            reply_prefixes: bridge::inbox_prefixes(&broker.options.nats.inbox_prefix),
+            reply_prefixes: routes::inbox_prefixes(&broker.options.nats.inbox_prefix),
             node: GraphNode::Broker(broker.name.to_string()),
             initial_status: Some(NOT_CONNECTED),
             ..SourceCaps::new(&NATS)
@@ -219,21 +220,21 @@ impl Adapter for NatsAdapter {
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
     ) -> Result<((), Task), ComponentError> {
-        let broker = Arc::new(Broker::new(spec)?);
+        let broker = Arc::new(broker(spec)?);
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
             let (route, target) = (
                 endpoint.spec.route.id.clone(),
                 describe_source(&endpoint.config),
             );
-            connections.push((Some(route), target, bridge::source(&cx, &broker, endpoint)?));
+            connections.push((Some(route), target, routes::source(&cx, &broker, endpoint)?));
         }
         for endpoint in &spec.sinks {
             let (route, target) = (
                 endpoint.spec.route.id.clone(),
                 describe_sink(&endpoint.config),
             );
-            connections.push((Some(route), target, bridge::sink(&cx, &broker, endpoint)?));
+            connections.push((Some(route), target, routes::sink(&cx, &broker, endpoint)?));
         }
         if connections.is_empty() {
             // A broker without routes still reports whether it can be reached.
@@ -247,11 +248,53 @@ impl Adapter for NatsAdapter {
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
-        Box::pin(client::probe(spec)).await
+        Box::pin(probe::probe(spec)).await
     }
 
-    fn open_log(spec: &ComponentSpec<Self>, log: &LogSpec) -> Option<OpenedLog> {
-        Some(client::ClusterLog::new(spec, log).map(|log| Arc::new(log) as _))
+    #[cfg(feature = "cluster")]
+    fn open_log(
+        spec: &ComponentSpec<Self>,
+        log: &weida_bridge::store::LogSpec,
+    ) -> Option<weida_bridge::adapter::OpenedLog> {
+        Some(broker(spec).map(|broker| Arc::new(crate::cluster::ClusterLog::new(broker, log)) as _))
+    }
+}
+
+/// Builds the state that the connections of a component share.
+fn broker(spec: &ComponentSpec<NatsAdapter>) -> Result<Broker, ComponentError> {
+    let instance = spec.instance();
+    let is_written = |bucket: &String| {
+        let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
+        sinks.any(|sink| sink.bucket.as_ref() == Some(bucket) && sink.kv == KvOperation::Put)
+    };
+    let sources = spec.sources.iter();
+    let watched = sources.filter_map(|source| source.config.bucket.clone());
+    let mut broker = Broker::new(&instance.name, &instance.common, &instance.options)?;
+    broker.two_way_buckets = watched.filter(is_written).collect();
+    Ok(broker)
+}
+
+/// Gives each route with a default consumer the list of all such routes on its stream. This
+/// includes disabled routes, and those of other brokers, because two brokers may be the same
+/// server.
+fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>]) {
+    let default_stream =
+        |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
+    let mut readers: HashMap<_, Vec<_>> = HashMap::new();
+    for spec in &*specs {
+        for endpoint in spec.sources.iter().chain(&spec.disabled_sources) {
+            if let Some(stream) = default_stream(&endpoint.config) {
+                let reader = StreamReader::new(endpoint);
+                readers.entry(stream).or_default().push(reader);
+            }
+        }
+    }
+    let share = |(stream, readers)| (stream, Arc::from(readers));
+    let readers: HashMap<_, Arc<[StreamReader]>> = readers.into_iter().map(share).collect();
+    for endpoint in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
+        if let Some(stream) = default_stream(&endpoint.config) {
+            endpoint.config.stream_readers = Arc::clone(&readers[&stream]);
+        }
     }
 }
 

@@ -11,7 +11,7 @@ pub use self::broker::{BrokerOptions, NatsOptions};
 pub use self::sink::{KvOperation, ReplyMode, SinkConfig};
 pub(crate) use self::sink::{ReplyPolicy, Target};
 pub use self::source::{Provision, SourceConfig, Start};
-pub(crate) use self::source::{StreamReader, assign_default_consumers, check_sources};
+pub(crate) use self::source::{StreamReader, check_sources};
 
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::report;

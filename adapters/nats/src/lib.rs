@@ -14,14 +14,16 @@
 #[cfg(feature = "client")]
 mod adapter;
 #[cfg(feature = "client")]
-mod bridge;
-#[cfg(feature = "client")]
 mod client;
+#[cfg(feature = "cluster")]
+mod cluster;
 pub mod codec;
 #[cfg(feature = "client")]
 pub mod config;
 #[cfg(feature = "client")]
 pub mod metrics;
+#[cfg(feature = "client")]
+mod routes;
 #[cfg(feature = "client")]
 mod setup;
 #[cfg(feature = "client")]
@@ -30,7 +32,7 @@ mod state;
 #[cfg(feature = "client")]
 pub use adapter::NatsAdapter;
 #[cfg(feature = "client")]
-pub use bridge::NATS;
+pub use routes::NATS;
 
 /// Returns the adapters of this crate.
 #[cfg(feature = "client")]

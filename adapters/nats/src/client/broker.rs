@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::adapter::{ComponentError, ComponentSpec};
-use weida_bridge::config::ClientTlsConfig;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::config::{BrokerConfig, ClientTlsConfig};
 use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
 
 use super::handler::Connect;
 use super::login::Login;
-use crate::NatsAdapter;
-use crate::config::{KvOperation, NatsOptions, URLS};
+use crate::config::{BrokerOptions, NatsOptions, URLS};
 use crate::metrics::BrokerMetrics;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,34 +30,28 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    pub(crate) fn new(spec: &ComponentSpec<NatsAdapter>) -> Result<Self, ComponentError> {
-        let instance = spec.instance();
-        let is_written = |bucket: &String| {
-            let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
-            sinks.any(|sink| sink.bucket.as_ref() == Some(bucket) && sink.kv == KvOperation::Put)
-        };
-        let watched = spec
-            .sources
-            .iter()
-            .filter_map(|source| source.config.bucket.clone());
-        let common = &instance.common;
+    pub(crate) fn new(
+        name: &Arc<str>,
+        common: &BrokerConfig,
+        options: &BrokerOptions,
+    ) -> Result<Self, ComponentError> {
         let urls = common.url.iter().map(|url| URLS.parse(url));
         let urls: Vec<_> = urls.collect::<Result<_, _>>()?;
         let connect_timeout = common.connect_timeout.map(|timeout| timeout.get());
         Ok(Self {
-            name: Arc::clone(&instance.name),
-            nats: instance.options.nats.clone(),
-            two_way_buckets: watched.filter(is_written).collect(),
+            name: Arc::clone(name),
+            nats: options.nats.clone(),
+            two_way_buckets: Vec::new(),
             pool: ServerPool::new(urls.clone(), common.reconnect.into()),
             urls,
-            login: Login::new(instance),
+            login: Login::new(common, options),
             tls: common.tls.clone(),
             connect_timeout: connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT),
         })
     }
 
     /// Connects to one server and logs in, and adds the servers that it announces to the pool.
-    pub(super) async fn connect<C: Connect>(
+    pub(crate) async fn connect<C: Connect>(
         &self,
         url: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,

@@ -6,10 +6,9 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use tracing::warn;
-use weida_bridge::adapter::Instance;
-use weida_bridge::config::Secret;
+use weida_bridge::config::{BrokerConfig, Secret};
 
-use crate::NatsAdapter;
+use crate::config::BrokerOptions;
 
 /// A JWT that expires within this many seconds causes a warning.
 const EXPIRY_WARNING_SECONDS: u64 = 24 * 3600;
@@ -29,8 +28,7 @@ pub(super) enum Login {
 }
 
 impl Login {
-    pub(super) fn new(instance: &Instance<NatsAdapter>) -> Self {
-        let (common, options) = (&instance.common, &instance.options);
+    pub(super) fn new(common: &BrokerConfig, options: &BrokerOptions) -> Self {
         if let (Some(user), Some(password)) = (common.username.clone(), common.password.clone()) {
             Self::Password { user, password }
         } else if let Some(token) = &options.token {

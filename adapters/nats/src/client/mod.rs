@@ -14,11 +14,8 @@
 //! | `notice` | parses the errors that a server reports |
 //! | `reason` | the reasons for a disconnect |
 //! | `jetstream` | streams, consumers and stored messages |
-//! | `cluster_log` | the stream that holds the store of a cluster of gateways |
-//! | `probe` | `check --connect` |
 
 mod broker;
-mod cluster_log;
 mod connection;
 mod connector;
 mod handler;
@@ -26,11 +23,9 @@ mod jetstream;
 mod library;
 mod login;
 mod notice;
-mod probe;
 pub(crate) mod reason;
 
 pub(crate) use broker::Broker;
-pub(crate) use cluster_log::ClusterLog;
 pub(crate) use connection::{Connection, Event};
 pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};
@@ -41,7 +36,6 @@ pub(crate) use jetstream::{
 };
 pub(crate) use library::{
     ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage,
-    RequestError, SubscriptionReader,
+    RequestError, ServerDetails, SubscriptionReader,
 };
 pub(crate) use notice::ServerNotice;
-pub(crate) use probe::probe;

@@ -1,13 +1,12 @@
 //! Configuration of a NATS source: the keys of a route's `from` table.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use smart_default::SmartDefault;
-use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
+use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::config::{
     Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR, list_help,
 };
@@ -15,7 +14,6 @@ use weida_bridge::report;
 
 use super::subject::{translate_other_wildcards, widen_partial_wildcards};
 use super::{check_bucket, check_name};
-use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};
 
 /// The subjects of the server's APIs and of replies. A route that read them by accident would reply
@@ -300,30 +298,6 @@ pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Di
             report!(out, error "E056" at endpoint.spec.section.value("max_in_flight"),
                 "a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight";
                 help: "set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
-        }
-    }
-}
-
-/// Gives each route with a default consumer the list of all such routes on its stream. This
-/// includes disabled routes, and those of other brokers, because two brokers may be the same
-/// server.
-pub(crate) fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>]) {
-    let default_stream =
-        |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
-    let mut readers: HashMap<_, Vec<_>> = HashMap::new();
-    for spec in &*specs {
-        for endpoint in spec.sources.iter().chain(&spec.disabled_sources) {
-            if let Some(stream) = default_stream(&endpoint.config) {
-                let reader = StreamReader::new(endpoint);
-                readers.entry(stream).or_default().push(reader);
-            }
-        }
-    }
-    let share = |(stream, readers)| (stream, Arc::from(readers));
-    let readers: HashMap<_, Arc<[StreamReader]>> = readers.into_iter().map(share).collect();
-    for endpoint in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
-        if let Some(stream) = default_stream(&endpoint.config) {
-            endpoint.config.stream_readers = Arc::clone(&readers[&stream]);
         }
     }
 }

@@ -16,8 +16,6 @@ pub(crate) mod code {
     pub(crate) const NO_STREAM: u64 = 10059;
     /// No such message.
     pub(crate) const NO_MESSAGE: u64 = 10037;
-    /// Too few servers can take the stream's replicas.
-    pub(crate) const NO_PEERS: u64 = 10005;
     /// The subject's last sequence is not the expected one.
     pub(crate) const WRONG_REVISION: u64 = 10071;
     /// Like [`WRONG_REVISION`], while a cluster is still storing the subject's last message.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::client::{PublishErrorKind, RequestErrorKind};
-use async_nats::{Client, HeaderMap, Request};
+use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use tokio::sync::watch;
@@ -135,21 +135,8 @@ impl ClientHandle {
         self.send_request(message.subject.as_str(), request).await
     }
 
-    /// Publishes to a stream on the condition that its last sequence number is `last`, and returns
-    /// the acknowledgement.
-    pub(crate) async fn append(
-        &self,
-        subject: &str,
-        last: u64,
-        payload: Bytes,
-    ) -> Result<Bytes, RequestError> {
-        let mut headers = HeaderMap::new();
-        headers.insert("Nats-Expected-Last-Sequence", last.to_string());
-        let request = Request::new().headers(headers).payload(payload);
-        Ok(self.send_request(subject, request).await?.payload)
-    }
-
-    async fn send_request(
+    /// Like [`Self::request`], for a request with headers.
+    pub(crate) async fn send_request(
         &self,
         subject: &str,
         request: Request,

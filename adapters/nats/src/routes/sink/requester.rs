@@ -17,12 +17,12 @@ use weida_net::Disconnect;
 use self::pending::{Expected, PendingRequests};
 use super::encode::MessageEncoder;
 use super::{SinkSettings, inbox};
-use crate::bridge::into_disconnect;
 use crate::client::{
     Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
 };
 use crate::codec::{HeaderList, PublishRef, Subject};
 use crate::config::{ReplyPolicy, Target};
+use crate::routes::into_disconnect;
 
 /// Request timeout for routes that set none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

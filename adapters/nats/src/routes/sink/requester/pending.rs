@@ -13,14 +13,14 @@ use weida_bridge::{
 };
 
 use super::cbor::cbor_array;
-use crate::bridge::headers::REVISION;
-use crate::bridge::kv::KeyChange;
-use crate::bridge::reply::to_reply;
-use crate::bridge::sink::inbox;
 use crate::client::{ApiError, StoredMessage, code, parse_response};
 use crate::codec::{MessageRef, Subject};
 use crate::config::ReplyPolicy;
 use crate::metrics::BrokerMetrics;
+use crate::routes::headers::REVISION;
+use crate::routes::kv::KeyChange;
+use crate::routes::reply::to_reply;
+use crate::routes::sink::inbox;
 
 /// Maximum number of open requests with `reply = "many"`. Beyond it, the oldest is closed. Between
 /// two gateways each takes one of the connection's 1024 streams.

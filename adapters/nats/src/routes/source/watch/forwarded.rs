@@ -24,7 +24,7 @@ const VERSION: u8 = 1;
 const BATCH_ROWS: usize = 1024;
 
 /// The keys that have a value at the destination because of this route.
-pub(in crate::bridge::source) struct ForwardedKeys {
+pub(in crate::routes::source) struct ForwardedKeys {
     keys: HashSet<Box<str>>,
     /// The keys that were added or removed since they were saved.
     unsaved: HashSet<Box<str>>,
@@ -36,7 +36,7 @@ pub(in crate::bridge::source) struct ForwardedKeys {
 
 impl ForwardedKeys {
     /// Creates the set of `owner`: a route, its broker and its bucket.
-    pub(in crate::bridge::source) fn new(store: Option<Arc<dyn Store>>, owner: [&str; 3]) -> Self {
+    pub(in crate::routes::source) fn new(store: Option<Arc<dyn Store>>, owner: [&str; 3]) -> Self {
         Self {
             keys: HashSet::new(),
             unsaved: HashSet::new(),
@@ -48,7 +48,7 @@ impl ForwardedKeys {
     }
 
     /// Creates a set that stays empty, so that no key is ever found to have vanished.
-    pub(in crate::bridge::source) fn disabled() -> Self {
+    pub(in crate::routes::source) fn disabled() -> Self {
         Self {
             max_keys: 0,
             ..Self::new(None, [""; 3])

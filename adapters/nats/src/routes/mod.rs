@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `names` | subject syntax and reserved names |
+//! | `topic` | subject syntax and reserved names |
 //! | `headers` | conversion between NATS headers and envelope headers |
 //! | `kv` | the changes to the keys of a bucket |
 //! | `reply` | conversion between NATS replies and request outcomes |
@@ -11,18 +11,18 @@
 
 mod headers;
 mod kv;
-mod names;
 mod reply;
 mod sink;
 mod source;
+mod topic;
 
 use std::convert::Infallible;
 
 use weida_bridge::ConnectionState;
 use weida_net::Disconnect;
 
-pub use self::names::NATS;
-pub(crate) use self::names::{inbox_prefixes, reserved_subjects};
+pub use self::topic::NATS;
+pub(crate) use self::topic::{inbox_prefixes, reserved_subjects};
 
 pub(crate) use self::sink::sink;
 

@@ -140,7 +140,7 @@ pub(super) async fn subscribe(
     client.subscribe(&subject, group.as_ref()).await
 }
 
-pub(in crate::bridge) fn is_advisory(subject: &str) -> bool {
+pub(in crate::routes) fn is_advisory(subject: &str) -> bool {
     subject.starts_with(ADVISORIES)
 }
 

@@ -5,21 +5,22 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::{HeaderMap, Request};
 use bytes::Bytes;
 use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use weida_bridge::BoxFuture;
-use weida_bridge::adapter::{ComponentError, ComponentSpec};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 use weida_bridge::store::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use weida_net::BrokerUrl;
 
-use super::library::{ConnectionEvent, LibraryConnection, RequestError};
-use super::{ApiError, Broker, JetStreamApi, ServerNotice, code, parse_response};
-use crate::NatsAdapter;
+use crate::client::{
+    ApiError, Broker, ConnectionEvent, JetStreamApi, LibraryConnection, RequestError, ServerNotice,
+    code, parse_response,
+};
 use crate::config::URLS;
 use crate::metrics::BrokerMetrics;
 
@@ -45,6 +46,9 @@ const MAX_ATTEMPTS: usize = 5;
 /// The most servers that are remembered.
 const MAX_SERVERS: usize = 64;
 
+/// The JetStream error code for too few servers that can take the stream's replicas.
+const NO_PEERS: u64 = 10005;
+
 /// A stream that holds the records of one cluster.
 pub(crate) struct ClusterLog {
     broker: Broker,
@@ -62,11 +66,7 @@ struct State {
 }
 
 impl ClusterLog {
-    pub(crate) fn new(
-        component: &ComponentSpec<NatsAdapter>,
-        spec: &LogSpec,
-    ) -> Result<Self, ComponentError> {
-        let broker = Broker::new(component)?;
+    pub(crate) fn new(broker: Broker, spec: &LogSpec) -> Self {
         let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
         let name = &spec.name;
         // The name comes last in a stream's name, because it may contain `_` and digits.
@@ -75,7 +75,7 @@ impl ClusterLog {
             LogPart::Shard(0) => (format!("WEIDA_CLUSTER_{name}"), "log".to_owned()),
             LogPart::Shard(index) => (format!("WEIDA_SHARD_{index}_{name}"), index.to_string()),
         };
-        Ok(Self {
+        Self {
             stream,
             subject: format!("$WEIDA.cluster.{name}.{leaf}"),
             spec: spec.clone(),
@@ -85,7 +85,7 @@ impl ClusterLog {
                 connection: None,
             }),
             broker,
-        })
+        }
     }
 
     /// Runs one operation. A failed one closes the connection, because its server may be cut off
@@ -283,7 +283,7 @@ async fn drive<T>(
                 "JetStream does not respond; check that it is enabled, has a quorum and is not full"
                     .to_owned()
             }
-            Ok(Err(error)) if error.is(code::NO_PEERS) => format!(
+            Ok(Err(error)) if error.is(NO_PEERS) => format!(
                 "JetStream failed: {error}; start as many servers as `cluster.replicas`, or lower it"
             ),
             Ok(Err(error)) => format!("JetStream failed: {error}"),
@@ -295,11 +295,11 @@ async fn drive<T>(
 impl ReplicatedLog for ClusterLog {
     fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
         Box::pin(self.run(move |api| async move {
-            let ack = api
-                .client
-                .append(&self.subject, sequence - 1, record)
-                .await?;
-            match parse_response(&ack) {
+            let mut headers = HeaderMap::new();
+            headers.insert("Nats-Expected-Last-Sequence", (sequence - 1).to_string());
+            let request = Request::new().headers(headers).payload(record);
+            let ack = api.client.send_request(&self.subject, request).await?;
+            match parse_response(&ack.payload) {
                 Ok(ack) => Ok(ack["seq"] == sequence && ack["stream"] == *self.stream),
                 Err(error) if error.is(code::WRONG_REVISION) => Ok(false),
                 Err(error) if error.is(code::REVISION_IN_FLIGHT) => Ok(false),

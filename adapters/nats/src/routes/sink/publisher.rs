@@ -17,11 +17,11 @@ use super::SinkSettings;
 use super::inbox;
 use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
-use crate::bridge::into_disconnect;
 use crate::client::{
     Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
 };
 use crate::codec::{MessageRef, Subject};
+use crate::routes::into_disconnect;
 
 /// Maximum number of deliveries received from the route at once.
 const BATCH_SIZE: usize = 1024;

@@ -190,7 +190,7 @@ impl ConnectionHandler for StreamSource {
         context: &ConnectionContext,
     ) -> Disconnect {
         let disconnect = match ConsumerSession::open(self, &mut connection, context).await {
-            Ok(session) => crate::bridge::into_disconnect(session.run().await),
+            Ok(session) => crate::routes::into_disconnect(session.run().await),
             Err(disconnect) => disconnect,
         };
         if disconnect.kind == DisconnectKind::Lost {

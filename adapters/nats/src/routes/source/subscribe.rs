@@ -20,13 +20,13 @@ use weida_bridge::{
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
-use crate::bridge::reply::{from_failure, from_reply};
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
 };
 use crate::codec::{HeaderList, MessageRef, PublishRef, QueueGroup, Subject, matches};
 use crate::config::SourceConfig;
 use crate::metrics::BrokerMetrics;
+use crate::routes::reply::{from_failure, from_reply};
 
 /// Replies are dropped while the write buffer exceeds this size, which means that the server is not
 /// reading.

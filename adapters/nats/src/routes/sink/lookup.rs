@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use weida_bridge::{Delivery, DeliveryId, Envelope, Outcome, Resent};
 
 use super::outbox::Outbox;
-use crate::bridge::kv::{self, KeyChange};
-use crate::bridge::names::VIA;
 use crate::client::{Connection, StoredMessage, parse_response};
 use crate::codec::{HeaderList, PublishRef, Subject};
+use crate::routes::kv::{self, KeyChange};
+use crate::routes::topic::VIA;
 
 /// The number of conditional writes of one change, after which it is written regardless.
 const MAX_CONFLICTS: u32 = 8;

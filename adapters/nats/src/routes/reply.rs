@@ -6,7 +6,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, Reply, RequestFailure};
 use super::headers::{
     MSG_ID, content_type, content_type_name, is_application_header, is_content_type,
 };
-use super::names::{PEER, is_gateway_only, is_server_command};
+use super::topic::{PEER, is_gateway_only, is_server_command};
 use crate::codec::{HeaderBlock, HeaderList, MessageRef};
 
 // The headers of an error reply in the format of the NATS services framework.

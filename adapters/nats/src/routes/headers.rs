@@ -9,7 +9,7 @@ use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
 
 use super::kv::{self, KeyChange};
-use super::names::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};
+use super::topic::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};
 use crate::codec::{HeaderError, HeaderList};
 use crate::state::AckSubject;
 

@@ -27,15 +27,15 @@ use self::forwarded::MAX_KEYS;
 use super::consume::PoisonDetector;
 use super::convert::{ConvertedMessage, Converter};
 use super::fetcher::{Fetcher, on_status};
-use crate::bridge::into_disconnect;
-use crate::bridge::kv::{self, ChangeClock, KeyChange};
-use crate::bridge::names::VIA;
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
     LibraryConnection, RequestError, code, create_watch_consumer, reason,
 };
 use crate::codec::{Subject, matches};
 use crate::metrics::BrokerMetrics;
+use crate::routes::into_disconnect;
+use crate::routes::kv::{self, ChangeClock, KeyChange};
+use crate::routes::topic::VIA;
 use crate::state::{AckSubject, PullOptions, PullTracker};
 
 /// Maximum number of values in flight in the route.

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::{AckTag, DropCause, Envelope, Headers, Route, SessionRef, SourceHandle, Topic};
 
-use crate::bridge::headers::MappedProperties;
-use crate::bridge::names::NATS;
 use crate::client::{Broker, IncomingMessage};
 use crate::codec::{HeaderBlock, HeaderError, HeaderList, MessageRef, QueueGroup};
 use crate::metrics::BrokerMetrics;
+use crate::routes::headers::MappedProperties;
+use crate::routes::topic::NATS;
 use crate::state::AckSubject;
 
 /// A message for the route.

@@ -18,12 +18,12 @@ use weida_bridge::ConnectionState;
 use weida_net::Disconnect;
 
 use super::{StreamSource, max_deliver, poison};
-use crate::bridge::source::fetcher::{Fetcher, on_status};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
     LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
 };
 use crate::codec::Subject;
+use crate::routes::source::fetcher::{Fetcher, on_status};
 use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.

@@ -13,10 +13,10 @@ use weida_bridge::status::BrokerStatus;
 use weida_bridge::{GatewayId, Route};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::handler::ConnectionContext;
-use super::jetstream::{ApiError, ConsumerSpec, JetStreamApi, code};
-use super::library::{LibraryConnection, RequestError, ServerDetails};
-use super::{Broker, reason};
+use crate::client::{
+    ApiError, ConnectionContext, ConsumerSpec, JetStreamApi, LibraryConnection, RequestError,
+    ServerDetails, code, reason,
+};
 use crate::codec::{Subject, overlap};
 use crate::config::{SinkConfig, SourceConfig, Target};
 use crate::metrics::BrokerMetrics;
@@ -25,7 +25,7 @@ use crate::{NATS, NatsAdapter};
 type CheckResult = Result<String, ComponentError>;
 
 /// Returns the result for the connection, followed by those of the routes.
-pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult> {
+pub(super) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult> {
     let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
     let context = ConnectionContext {
         metrics: Arc::new(metrics),
@@ -85,7 +85,7 @@ async fn connect(
     spec: &ComponentSpec<NatsAdapter>,
     context: &ConnectionContext,
 ) -> Result<(LibraryConnection, String), ComponentError> {
-    let broker = Broker::new(spec)?;
+    let broker = super::broker(spec)?;
     let mut failure = ComponentError::from(reason::UNREACHABLE);
     for url in &broker.urls {
         let disconnect = match broker

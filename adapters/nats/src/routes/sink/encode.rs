@@ -4,12 +4,12 @@ use sha2::{Digest, Sha256};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
 use super::SinkSettings;
-use crate::bridge::headers::{
-    Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, SOURCE_SUBJECT, push,
-};
-use crate::bridge::names::reserved_subjects;
 use crate::codec::{HeaderList, Subject};
 use crate::config::{NatsOptions, Target};
+use crate::routes::headers::{
+    Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, SOURCE_SUBJECT, push,
+};
+use crate::routes::topic::reserved_subjects;
 
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
