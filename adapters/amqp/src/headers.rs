@@ -10,7 +10,7 @@ use weida_bridge::{Envelope, HeaderType, Headers, HeadersError, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 
-use crate::names::{PEER, TOPIC, VIA};
+use crate::topic::{PEER, TOPIC, VIA};
 
 // Both versions.
 pub(crate) const MESSAGE_ID: &str = "message-id";

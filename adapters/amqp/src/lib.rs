@@ -3,7 +3,7 @@
 //! | Module | Table | Provides |
 //! | --- | --- | --- |
 //! | [`amqp091`] | `[[broker]]` | an AMQP 0-9-1 client for RabbitMQ |
-//! | [`amqp10::client`] | `[[broker]]` | a client for AMQP 1.0 brokers |
+//! | [`amqp10`] | `[[broker]]` | a client for AMQP 1.0 brokers |
 //! | [`amqp10`] | `[[listener]]` | a listener for AMQP 1.0 clients |
 //!
 //! The gateway uses them through [`adapters`]. See `docs/protocols/amqp.md` in the repository for
@@ -43,10 +43,10 @@ mod error;
 mod headers;
 mod import;
 pub mod metrics;
-mod names;
 mod setup;
 mod stream;
 mod text;
+mod topic;
 
 use weida_bridge::adapter::AnyAdapter;
 
@@ -54,7 +54,7 @@ pub use arguments::{Argument, StreamOffset};
 pub use broker::{Broker, BrokerHandle, Durability, URLS};
 pub use error::RunError;
 pub use import::IMPORTER;
-pub use names::{AMQP, reserved_routing_keys};
+pub use topic::{AMQP, reserved_routing_keys};
 
 /// Returns the adapters of this crate. The first one serves `amqp://` and `amqps://` URLs unless a
 /// broker sets `protocol`.
@@ -62,7 +62,7 @@ pub use names::{AMQP, reserved_routing_keys};
 pub fn adapters() -> Vec<AnyAdapter> {
     vec![
         AnyAdapter::new::<amqp091::Amqp091Broker>(),
-        AnyAdapter::new::<amqp10::client::Amqp10Broker>(),
+        AnyAdapter::new::<amqp10::Amqp10Broker>(),
         AnyAdapter::new::<amqp10::Amqp10Listener>(),
     ]
 }

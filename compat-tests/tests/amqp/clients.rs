@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::Server;
-use weida_amqp::amqp10::config::{Config, EgressRoute, IngressRoute, ListenerSettings};
+use weida_amqp::amqp10::config::listener::{Config, EgressRoute, IngressRoute, ListenerSettings};
 use weida_bridge::config::{AuthMethod, Parsed, ServerTlsConfig};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Reply};
 use weida_testkit::TestCa;

@@ -1,5 +1,8 @@
 //! The [`Adapter`] for AMQP 0-9-1 brokers.
 
+pub(crate) mod connector;
+mod probe;
+
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -15,14 +18,14 @@ use weida_bridge::config::{
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
 
+use super::config::endpoints::{ExchangeSink, QueueSource};
 use super::config::{
     Broker, BrokerOptions, Mechanism, QueueKind, ReplyMode, SinkConfig, SourceConfig,
 };
-use super::connector::{Connector, ConnectorConfig};
-use super::endpoints::{ExchangeSink, QueueSource};
 use crate::broker::Mechanism as Sasl;
 use crate::broker::{self, BrokerHandle};
 use crate::{check, reserved_routing_keys};
+use connector::{Connector, ConnectorConfig};
 
 /// The largest message that RabbitMQ 3 accepts by default.
 const MAX_MESSAGE_BYTES: u64 = 128 * MIB;

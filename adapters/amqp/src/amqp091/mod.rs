@@ -3,42 +3,29 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `config` | the configuration tables |
-//! | `adapter`, `endpoints`, `probe` | validation, and the interface to the gateway |
-//! | `connector` | starts and stops the connections and routes |
-//! | `managed_connection` | keeps one connection open |
+//! | `config` | the configuration tables and their validation |
+//! | `adapter` | the interface to the gateway; starts and stops the connections and routes |
 //! | `routes` | the source and the sink of a route |
-//! | `topology` | checks and declares queues, exchanges and bindings |
-//! | `acks` | batches acknowledgements |
-//! | `value` | field values and message properties |
-//! | `io` | wraps the `lapin` library |
+//! | `client` | connections to the broker, built on the `lapin` library |
 
-mod acks;
 mod adapter;
+mod client;
 mod config;
-mod connector;
-mod endpoints;
-mod io;
-mod managed_connection;
-mod probe;
 mod routes;
-mod topology;
-mod value;
 
 pub use adapter::Amqp091Broker;
+pub use adapter::connector::{Connector, ConnectorConfig};
+pub use client::topology::{Binding, Declarations, Topology};
+pub use client::value::{Table, Value};
+pub use config::endpoints::{ExchangeSink, QueueSource};
 pub use config::{
     AmqpOptions, Broker, BrokerOptions, Exchange, Mechanism, Queue, QueueBinding, QueueKind,
     ReplyMode, SinkConfig, SourceConfig, TopologyMode,
 };
-pub use connector::{Connector, ConnectorConfig};
-pub use endpoints::{ExchangeSink, QueueSource};
-pub use topology::{Binding, Declarations, Topology};
-pub use value::{Table, Value};
 
-pub(crate) use acks::AckBatcher;
-pub(crate) use io::{
+pub(crate) use client::managed::{ConnectionSnapshot, ManagedConnection};
+pub(crate) use client::value::{DeliveryMode, INVALID_UTF8_MARKER, Properties, ReceivedMessage};
+pub(crate) use client::{
     Channel, ChannelDelivery, ClientError, Connection, ConsumeOptions, Consumer, PublishResult,
     PublisherConfirm,
 };
-pub(crate) use managed_connection::{ConnectionSnapshot, ManagedConnection};
-pub(crate) use value::{DeliveryMode, INVALID_UTF8_MARKER, Properties, ReceivedMessage};

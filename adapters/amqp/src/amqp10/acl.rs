@@ -11,8 +11,8 @@ use weida_bridge::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
 use super::codec::Role;
-use super::config::strip_slash;
-use crate::names::AMQP;
+use super::config::listener::strip_slash;
+use crate::topic::AMQP;
 
 const TOPIC: &str = " topic=";
 

@@ -1,39 +1,34 @@
-//! AMQP 1.0: the listener, and the [`client`] for brokers. Each address of a listener belongs to a
+//! AMQP 1.0: the listener, and the client for brokers. Each address of a listener belongs to a
 //! route.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | [`config`] | the configuration tables of the listener |
-//! | `adapter`, `component` | validation, and the interface to the gateway |
-//! | `server` | starts and stops a listener |
-//! | [`codec`] | encodes and decodes frames and messages |
-//! | [`state`] | the protocol's state machines |
-//! | `io` | sockets, logins and the task of one connection |
-//! | `addresses` | the source or the sink behind each address |
-//! | `intake`, `mapping` | convert between messages and envelopes |
+//! | [`config`] | the configuration tables |
+//! | `adapter` | validation, and the interface to the gateway |
+//! | `routes` | sources and sinks, and the conversion of messages |
+//! | `listener` | sockets, logins and the task of one connection |
+//! | `client` | connections to a broker |
 //! | `termini` | durable links, which outlive their connections |
 //! | `auth`, `acl` | principals and ACL rules |
+//! | [`state`] | the protocol's state machines |
+//! | [`codec`] | encodes and decodes frames and messages |
 
 mod acl;
 mod adapter;
-mod addresses;
 mod auth;
-pub mod client;
+mod client;
 pub mod codec;
-mod component;
 pub mod config;
-mod intake;
-mod io;
-mod mapping;
+mod listener;
 mod metrics;
-mod server;
+mod routes;
 pub mod state;
 mod termini;
 
-pub use adapter::Amqp10Listener;
-pub use component::ListenerHandle;
+pub use adapter::{
+    AccessHandle, Amqp10Broker, Amqp10Listener, Connector, ConnectorConfig, ListenerHandle, Server,
+};
 pub use metrics::{CloseReason, ListenerMetrics};
-pub use server::{AccessHandle, Server};
 pub use termini::{DurableLinkInfo, TerminusRegistry};
 
 pub(crate) use acl::Permissions;

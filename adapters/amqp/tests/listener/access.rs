@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
-use weida_amqp::amqp10::config::Config;
+use weida_amqp::amqp10::config::listener::Config;
 use weida_bridge::config::{AuthMethod, Count};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};

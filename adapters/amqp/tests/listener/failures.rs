@@ -8,7 +8,7 @@ use futures_util::stream;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Condition, Flow, Performative};
-use weida_amqp::amqp10::config::DurableTerminus;
+use weida_amqp::amqp10::config::listener::DurableTerminus;
 use weida_bridge::body::Length;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};

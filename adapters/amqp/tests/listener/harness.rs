@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
-use weida_amqp::amqp10::config::{Config, EgressRoute, IngressRoute, ListenerSettings};
+use weida_amqp::amqp10::config::listener::{Config, EgressRoute, IngressRoute, ListenerSettings};
 use weida_amqp::amqp10::{AccessHandle, ListenerMetrics, Server};
 use weida_bridge::acl::AclRule;
 use weida_bridge::auth::Security;

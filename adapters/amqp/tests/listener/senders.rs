@@ -2,7 +2,7 @@
 
 use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Attach, DeliveryState, ExpiryPolicy, Role, Source, Target, Value};
-use weida_amqp::amqp10::config::DurableTerminus;
+use weida_amqp::amqp10::config::listener::DurableTerminus;
 use weida_bridge::Pattern;
 
 use crate::client::{Client, message};

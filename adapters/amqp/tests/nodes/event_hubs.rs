@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::BytesMut;
-use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{Attach, ErrorBody, Value};
+use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::LinkId;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};

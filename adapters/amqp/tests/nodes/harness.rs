@@ -8,8 +8,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
-use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
+use weida_amqp::amqp10::config::broker::{Broker, NodeSink, NodeSource};
 use weida_amqp::amqp10::state::LinkId;
+use weida_amqp::amqp10::{Connector, ConnectorConfig};
 use weida_amqp::metrics::BrokerMetrics;
 use weida_bridge::config::Time;
 use weida_bridge::{

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp10::client::NodeSink;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
+use weida_amqp::amqp10::config::broker::NodeSink;
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckAction, ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use weida_amqp::amqp10::client::NodeSource;
 use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
+use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
 use weida_bridge::config::Count;
 use weida_bridge::engine::DeadLetterTarget;

@@ -6,11 +6,9 @@
 //! | `reply_publisher` | publishes the replies to requests from a queue |
 //! | `sink` | publishes to an exchange |
 //! | `requests` | receives the replies to requests that a sink published |
-//! | `properties` | converts between message properties and headers |
-//! | `field_text` | converts typed field values to and from text |
+//! | `headers` | converts between message properties and headers |
 
-mod field_text;
-mod properties;
+mod headers;
 mod reply_publisher;
 mod requests;
 mod sink;

@@ -5,13 +5,13 @@ use std::task::{Context, Poll};
 
 use weida_bridge::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
 
-use super::properties::to_reply;
+use super::headers::to_reply;
 use crate::amqp091::{
     Channel, ChannelDelivery, ClientError, ConsumeOptions, Consumer, Properties, Queue,
     ReceivedMessage, ReplyMode, Topology,
 };
-use crate::names::{ERROR, outcome_of_error};
 use crate::text::random_id;
+use crate::topic::{ERROR, outcome_of_error};
 
 /// RabbitMQ's direct reply-to pseudo-queue.
 const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";

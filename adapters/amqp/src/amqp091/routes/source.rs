@@ -4,6 +4,7 @@
 //! broker puts the unacknowledged ones back in their original order. A quorum queue counts each
 //! return against the message's delivery limit, so the source returns messages as rarely as it can.
 
+mod acks;
 mod session;
 
 use std::sync::Arc;
@@ -19,17 +20,17 @@ use weida_bridge::{
 };
 
 use self::session::{ConsumeSession, SessionEnd};
-use super::properties::PropertyMapper;
+use super::headers::PropertyMapper;
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::topology::argument_table;
+use crate::amqp091::client::topology::argument_table;
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
     Queue, QueueSource, ReceivedMessage, Value,
 };
 use crate::metrics::{BrokerMetrics, DroppedHeaders};
-use crate::names::AMQP;
 use crate::stream::{PositionStore, STREAM_OFFSET, Start, StreamPosition};
+use crate::topic::AMQP;
 
 /// How long an operator who deletes a queue has to create it again with other arguments, before the
 /// source declares it.

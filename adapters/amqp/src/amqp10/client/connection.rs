@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
 use zeroize::Zeroizing;
 
-use super::config::Broker;
-use super::routes::rabbitmq_queue_address;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target};
-use crate::amqp10::config::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
-use crate::amqp10::io::{ReadBuffer, write_or_flush};
+use crate::amqp10::config::broker::Broker;
+use crate::amqp10::config::listener::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
+use crate::amqp10::listener::{ReadBuffer, write_or_flush};
+use crate::amqp10::routes::client::rabbitmq_queue_address;
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
 use crate::broker::{Mechanism, tls_failure, vhost};
 

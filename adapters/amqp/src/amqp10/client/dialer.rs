@@ -8,12 +8,12 @@ use tokio::sync::watch;
 use weida_bridge::ConnectionState;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
 
-use super::config::Broker;
 use super::connection::{BrokerConnection, ClientError};
-use super::routes::{NodeReader, NodeWriter, ServeEnd};
+use crate::amqp10::config::broker::Broker;
+use crate::amqp10::routes::client::{NodeReader, NodeWriter, ServeEnd};
 
 /// The route source or sink that uses a connection.
-pub(super) enum RouteEndpoint {
+pub(crate) enum RouteEndpoint {
     Source(Box<NodeReader>),
     Sink(Box<NodeWriter>),
     /// A broker without routes still gets a connection, so that its status is known.
@@ -21,7 +21,7 @@ pub(super) enum RouteEndpoint {
 }
 
 impl RouteEndpoint {
-    pub(super) fn set_state(&self, state: ConnectionState) {
+    pub(crate) fn set_state(&self, state: ConnectionState) {
         match self {
             Self::Source(source) => source.set_state(state),
             Self::Sink(sink) => sink.set_state(state),
@@ -31,11 +31,11 @@ impl RouteEndpoint {
 }
 
 /// The connection of one route, which reconnects when it is lost.
-pub(super) struct Dialer {
-    pub(super) broker: Arc<Broker>,
-    pub(super) endpoint: RouteEndpoint,
+pub(crate) struct Dialer {
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) endpoint: RouteEndpoint,
     /// How long messages in flight may take to finish on shutdown.
-    pub(super) drain: Duration,
+    pub(crate) drain: Duration,
 }
 
 impl weida_net::Connector for Dialer {

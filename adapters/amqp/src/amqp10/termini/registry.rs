@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The durable links of a process and their unsettled messages, for
-/// [`Config::termini`](crate::amqp10::config::Config::termini).
+/// [`Config::termini`](crate::amqp10::config::listener::Config::termini).
 ///
 /// All listeners share one registry.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use weida_bridge::{AckOn, DropCause, Envelope, Outcome, Refusal, Untrusted};
 
 use super::ExchangePublisher;
 use crate::amqp091::config::ORIGINAL_EXCHANGE;
-use crate::amqp091::routes::properties::{PropertyBuilder, cc_keys, record_destination};
+use crate::amqp091::routes::headers::{PropertyBuilder, cc_keys, record_destination};
 use crate::amqp091::{Channel, DeliveryMode, Properties};
 use crate::headers::EXCHANGE;
-use crate::names::{TOPIC, reserved_routing_keys};
+use crate::topic::{TOPIC, reserved_routing_keys};
 
 /// A message that is ready to publish.
 pub(super) struct Message {

@@ -27,11 +27,11 @@ use tracing::debug;
 use weida_bridge::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
 
 use super::QueueConsumer;
-use crate::amqp091::routes::properties::{PropertyBuilder, error_properties};
+use crate::amqp091::routes::headers::{PropertyBuilder, error_properties};
 use crate::amqp091::routes::sleep_until_some;
+use crate::amqp091::routes::source::acks::AckBatcher;
 use crate::amqp091::{
-    AckBatcher, Channel, ChannelDelivery, ClientError, Consumer, PublishResult, ReceivedMessage,
-    Value,
+    Channel, ChannelDelivery, ClientError, Consumer, PublishResult, ReceivedMessage, Value,
 };
 use crate::metrics::gauge_value;
 use crate::stream::{STREAM_OFFSET, StreamMessage, Verdict};

@@ -1,0 +1,185 @@
+//! Starts and stops the connections and routes of one broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::config::Count;
+use weida_bridge::{ComponentContext, RouteTableError, TaskScope};
+
+use crate::amqp091::client::managed::{ConnectionSnapshot, ManagedConnection};
+use crate::amqp091::config::Broker;
+use crate::amqp091::config::endpoints::{ExchangeSink, QueueSource};
+use crate::amqp091::routes::{ExchangePublisher, QueueConsumer, ReplyPublisher};
+use crate::error::{RunError, task_panicked};
+use crate::metrics::BrokerMetrics;
+use crate::stream::PositionStore;
+
+/// How long closing the connections may take.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The smallest derived `channel_max`.
+const MIN_CHANNELS: usize = 64;
+
+/// A broker and its routes.
+#[derive(Debug, Clone)]
+pub struct ConnectorConfig {
+    /// The broker.
+    pub broker: Broker,
+    /// The routes that consume from it.
+    pub sources: Vec<QueueSource>,
+    /// The routes that publish to it.
+    pub sinks: Vec<ExchangeSink>,
+    /// How long messages in flight may take to finish on shutdown.
+    pub drain_timeout: Duration,
+}
+
+impl ConnectorConfig {
+    /// Returns the number of routes that publish, including those that only publish replies.
+    fn publisher_count(&self) -> usize {
+        let repliers = self.sources.iter().filter(|source| source.route.is_request);
+        self.sinks.len() + repliers.count()
+    }
+
+    /// Returns the number of channels that the routes keep open on the busier connection.
+    pub(crate) fn channel_count(&self) -> usize {
+        self.sources.len().max(self.publisher_count())
+    }
+}
+
+/// The client of one AMQP 0-9-1 broker.
+///
+/// Consumers and publishers use separate connections. A broker that is short of memory or disk
+/// stops reading from a connection that publishes, which would also hold up acknowledgements.
+pub struct Connector {
+    connections: Vec<ManagedConnection>,
+    sources: Vec<(QueueConsumer, PositionStore)>,
+    sinks: Vec<ExchangePublisher>,
+    metrics: Arc<BrokerMetrics>,
+    drain: Duration,
+}
+
+impl Connector {
+    /// Creates the connector and takes its routes' sources and sinks from `cx`. Nothing connects
+    /// until [`run`](Self::run).
+    ///
+    /// # Errors
+    ///
+    /// Fails if `cx` lacks the source or sink of a configured route.
+    pub fn new(
+        mut config: ConnectorConfig,
+        cx: &ComponentContext,
+    ) -> Result<Self, RouteTableError> {
+        // A route may have a second channel open while it declares a queue.
+        let channels = (2 * config.channel_count()).clamp(MIN_CHANNELS, u16::MAX.into());
+        config
+            .broker
+            .amqp
+            .channel_max
+            .get_or_insert_with(|| Count::new(channels as u64));
+        let publishers = config.publisher_count();
+        let broker = Arc::new(config.broker);
+        let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
+        let new_connection = |purpose| ManagedConnection {
+            broker: Arc::clone(&broker),
+            metrics: Arc::clone(&metrics),
+            state: watch::Sender::new(ConnectionSnapshot::INITIAL),
+            purpose,
+        };
+        let (consuming, publishing) = (new_connection("reads"), new_connection("writes"));
+        let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session_ref());
+        for source in config.sources {
+            let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
+            let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
+            let ends = (&source.route.id, &*source.destination);
+            let positions = PositionStore::new(cx, &broker, ends, &source.queue);
+            let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
+            sources.push((source, positions));
+        }
+        for sink in config.sinks {
+            let dedicated_connection =
+                (publishers > 1).then(|| new_connection("writes for one route"));
+            sinks.push(ExchangePublisher::new(
+                sink,
+                cx,
+                &metrics,
+                publishing.subscribe(),
+                dedicated_connection,
+                &broker,
+            )?);
+        }
+        // A broker without routes still gets a connection, so that its status is known.
+        let consuming = (!sources.is_empty() || publishers == 0).then_some(consuming);
+        let publishing = (publishers > 0).then_some(publishing);
+        Ok(Self {
+            connections: consuming.into_iter().chain(publishing).collect(),
+            sources,
+            sinks,
+            metrics,
+            drain: config.drain_timeout,
+        })
+    }
+
+    /// Returns the broker's status and metrics.
+    #[must_use]
+    pub const fn metrics(&self) -> &Arc<BrokerMetrics> {
+        &self.metrics
+    }
+
+    /// Keeps the broker connected until `stop`, then settles the messages in flight and closes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RunError::Panicked`] if a task panicked. The others are drained first.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts all connections and tasks.
+    pub async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
+        let Self {
+            connections,
+            sources,
+            sinks,
+            metrics,
+            drain,
+        } = self;
+        metrics.reset_gauges();
+        // The connections outlive the routes, which need them for their last acknowledgements.
+        let mut connection_tasks = TaskScope::new(&CancellationToken::new(), CLOSE_TIMEOUT);
+        let statuses: Vec<_> = connections
+            .iter()
+            .map(|_| metrics.status.connection())
+            .collect();
+        for (connection, status) in connections.into_iter().zip(statuses) {
+            let stop = connection_tasks.token().clone();
+            connection_tasks.spawn(async move { connection.run(status, &stop).await });
+        }
+        let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
+        for (source, positions) in sources {
+            routes.spawn(source.run(positions, routes.token().clone(), drain));
+        }
+        for sink in sinks {
+            routes.spawn(sink.run(routes.token().clone(), drain));
+        }
+        let mut panicked = tokio::select! {
+            biased;
+            () = stop.cancelled() => false,
+            () = task_panicked(&mut connection_tasks) => true,
+            () = task_panicked(&mut routes) => true,
+        };
+        panicked |= routes.finish().await.panicked > 0;
+        panicked |= connection_tasks.finish().await.panicked > 0;
+        match panicked {
+            true => Err(RunError::Panicked),
+            false => Ok(()),
+        }
+    }
+}
+
+impl std::fmt::Debug for Connector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connector")
+            .field("connections", &self.connections.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,111 @@
+//! Verifies the login and each route's queue or exchange, without changing anything.
+
+use weida_bridge::adapter::{ComponentError, ProbeResult};
+
+use super::connector::ConnectorConfig;
+use crate::amqp091::client::topology::{BrokerObject, Topology};
+use crate::amqp091::client::{ClientError, Connection, open};
+use crate::amqp091::config::endpoints::QueueSource;
+use crate::amqp091::config::{ORIGINAL_EXCHANGE, ReplyMode};
+
+impl ConnectorConfig {
+    /// Logs in and verifies each route's queue and exchange, without changing anything.
+    pub async fn probe(&self) -> Vec<ProbeResult> {
+        let broker = &self.broker;
+        let connection = broker.connect_any(|url| open(broker, url, "check")).await;
+        let result = connection.as_ref().map(|_| "connected, AMQP 0-9-1".into());
+        let mut results = vec![ProbeResult {
+            route: None,
+            result: result.map_err(Clone::clone),
+        }];
+        let Ok(connection) = connection else {
+            return results;
+        };
+        let mut objects = Vec::new();
+        for source in &self.sources {
+            let (id, topology) = (&source.route.id, &source.topology);
+            let binding = topology.declared().and_then(|all| all.bindings.first());
+            objects.extend(
+                binding.map(|binding| (id, topology, BrokerObject::Exchange(&binding.exchange))),
+            );
+            objects.push((id, topology, BrokerObject::Queue(&source.queue)));
+        }
+        for sink in &self.sinks {
+            let (id, topology, key) = (&sink.route.id, &sink.topology, &sink.route.topic);
+            if !sink.exchange.is_empty() {
+                objects.push((id, topology, BrokerObject::Exchange(&sink.exchange)));
+                let queue = topology.declared().and_then(|all| all.queues.first());
+                objects.extend(queue.map(|queue| (id, topology, BrokerObject::Queue(&queue.name))));
+            } else if key.is_static() {
+                objects.push((id, topology, BrokerObject::Queue(key.as_str())));
+            }
+            if let ReplyMode::Queue(name) = &sink.reply {
+                objects.push((id, topology, BrokerObject::Queue(name)));
+            }
+        }
+        objects.retain(|(.., object)| {
+            !matches!(
+                object,
+                BrokerObject::Queue("") | BrokerObject::Exchange(ORIGINAL_EXCHANGE)
+            )
+        });
+        for (id, topology, object) in objects {
+            let is_unbound =
+                matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());
+            let is_source = |source: &QueueSource| {
+                source.route.id == *id && object == BrokerObject::Queue(&source.queue)
+            };
+            let is_unbound_source = is_unbound && self.sources.iter().any(is_source);
+            results.push(ProbeResult {
+                route: Some(id.clone()),
+                result: verify(&connection, topology, object, is_unbound_source).await,
+            });
+        }
+        connection.close().await;
+        results
+    }
+}
+
+async fn verify(
+    connection: &Connection,
+    topology: &Topology,
+    object: BrokerObject<'_>,
+    is_unbound_source: bool,
+) -> Result<String, ComponentError> {
+    let Err(error) = object.check(connection).await else {
+        return Ok(format!("{object} exists"));
+    };
+    let failure =
+        |help: String| Err(ComponentError::new(format!("{object}: {error}")).with_help(help));
+    match error {
+        // The gateway would declare the queue, but no binding would route messages to it. The name
+        // is usually a typo.
+        ClientError::Exception { code: 404, .. } if is_unbound_source => {
+            let help = "correct its name, or add `declare = {}` to `from` to read a new queue";
+            Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
+        }
+        ClientError::Exception { code: 404, .. } if topology.declares(object) => Ok(format!(
+            "{object} does not exist yet; the gateway declares it, for which the login needs the \
+             configure permission"
+        )),
+        ClientError::Exception { code: 404, .. } => {
+            let help = match object {
+                BrokerObject::Queue(_) => {
+                    format!("create {object} at the broker, or correct its name")
+                }
+                BrokerObject::Exchange(_) => format!(
+                    "create {object} at the broker, or use `exchange = \"amq.topic\"`, which \
+                     always exists"
+                ),
+            };
+            Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
+        }
+        ClientError::Exception { code: 405, .. } => Ok(format!(
+            "{object} exists, and is exclusive to another connection"
+        )),
+        ClientError::Exception { code: 403, .. } => failure(format!(
+            "grant the user access to {object} with `rabbitmqctl set_permissions`"
+        )),
+        _ => failure("see the broker's log for the cause".to_owned()),
+    }
+}

@@ -1,0 +1,481 @@
+//! Wrappers around `lapin`'s connections, channels, consumers and publisher confirms.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use lapin::options::{
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions,
+    BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions, ExchangeDeclareOptions,
+    QueueBindOptions, QueueDeclareOptions,
+};
+use lapin::types::FieldTable;
+use lapin::{ErrorKind, Event, ExchangeKind};
+use weida_net::{Disconnect, DisconnectKind};
+
+use super::convert::{from_properties, short_string, table, to_properties};
+use super::heartbeat::HeartbeatMonitor;
+use super::returns::ReturnTracker;
+use crate::amqp091::client::topology::Binding;
+use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
+use crate::amqp091::config::{Exchange, Queue};
+
+/// The failure of an operation at the broker.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ClientError {
+    /// The broker raised an exception and closed the channel or the connection.
+    #[error("the broker returned error {code}: {text}")]
+    Exception {
+        /// The reply code.
+        code: u16,
+        /// The reply text. For a declaration mismatch it includes both values.
+        text: Box<str>,
+    },
+    /// The connection was lost.
+    #[error("the connection to the broker was lost")]
+    Lost,
+    /// The broker did not respond in time.
+    #[error("the broker did not respond in time")]
+    Timeout,
+    /// The value cannot be encoded in AMQP 0-9-1.
+    #[error("the value cannot be encoded in AMQP 0-9-1")]
+    Unencodable,
+    /// The negotiated `channel_max` is reached.
+    #[error("the connection has no free channel; raise channel_max at the broker")]
+    NoChannel,
+}
+
+impl ClientError {
+    /// Returns the broker's reply code, if there is one.
+    pub(crate) const fn code(&self) -> Option<u16> {
+        match self {
+            Self::Exception { code, .. } => Some(*code),
+            Self::Lost | Self::Timeout | Self::Unencodable | Self::NoChannel => None,
+        }
+    }
+
+    /// Converts the error into the reason for a disconnect.
+    pub(crate) fn to_disconnect(&self) -> Disconnect {
+        let (kind, reason) = match self.code() {
+            // An operator closed the connection, or the broker is shutting down.
+            Some(320) => (DisconnectKind::Refused, "the broker closed the connection"),
+            Some(_) => (
+                DisconnectKind::Refused,
+                "the broker closed the connection with an error",
+            ),
+            None => (
+                DisconnectKind::Lost,
+                "the connection to the broker was lost",
+            ),
+        };
+        Disconnect::new(kind, reason).with_detail(self)
+    }
+}
+
+pub(super) fn map_error(error: &lapin::Error) -> ClientError {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => ClientError::Exception {
+            code: error.get_id(),
+            text: error.get_message().as_str().into(),
+        },
+        ErrorKind::SerialisationError(_) => ClientError::Unencodable,
+        ErrorKind::ChannelsLimitReached => ClientError::NoChannel,
+        _ => ClientError::Lost,
+    }
+}
+
+impl From<lapin::Error> for ClientError {
+    fn from(error: lapin::Error) -> Self {
+        map_error(&error)
+    }
+}
+
+/// One connection to a broker.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    inner: lapin::Connection,
+    returns: ReturnTracker,
+    heartbeat: HeartbeatMonitor,
+}
+
+impl Connection {
+    pub(super) const fn new(
+        inner: lapin::Connection,
+        returns: ReturnTracker,
+        heartbeat: HeartbeatMonitor,
+    ) -> Self {
+        Self {
+            inner,
+            returns,
+            heartbeat,
+        }
+    }
+
+    /// Opens a channel.
+    pub(crate) async fn channel(&self) -> Result<Channel, ClientError> {
+        let inner = Arc::new(self.inner.create_channel().await?);
+        let returns = self.returns.clone();
+        let frame_max = self.inner.configuration().frame_max() as usize;
+        Ok(Channel {
+            inner,
+            returns,
+            frame_max,
+        })
+    }
+
+    /// Returns the connection's future events. Call this only once, because `lapin` buffers events
+    /// for every listener.
+    pub(crate) fn events(&self) -> ConnectionEvents {
+        ConnectionEvents {
+            stream: Box::pin(self.inner.events_listener()),
+            status: self.inner.status().clone(),
+            heartbeat: self.heartbeat.clone(),
+        }
+    }
+
+    /// Closes the connection gracefully.
+    pub(crate) async fn close(&self) {
+        // The connection may be closed already.
+        let _: lapin::Result<()> = self.inner.close(200, "OK".into()).await;
+    }
+}
+
+/// A change in the state of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ConnectionEvent {
+    /// The broker has blocked publishing, for the given reason.
+    Blocked(Box<str>),
+    /// The broker accepts publishes again.
+    Unblocked,
+    /// The connection is closed.
+    Closed(ClientError),
+}
+
+/// The event stream of one connection.
+pub(crate) struct ConnectionEvents {
+    stream: Pin<Box<dyn Stream<Item = Event> + Send>>,
+    status: lapin::ConnectionStatus,
+    heartbeat: HeartbeatMonitor,
+}
+
+impl ConnectionEvents {
+    /// Waits for the next event. [`ConnectionEvent::Closed`] is the last one.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn next(&mut self) -> ConnectionEvent {
+        loop {
+            // `lapin` does not replay an error that occurred before the listener was registered.
+            if !self.status.connected() {
+                return ConnectionEvent::Closed(self.last_error());
+            }
+            let event = tokio::select! {
+                biased;
+                event = self.stream.next() => event,
+                () = self.heartbeat.expired() => None,
+            };
+            match event {
+                Some(Event::ConnectionBlocked(reason)) => {
+                    return ConnectionEvent::Blocked(reason.into());
+                }
+                Some(Event::ConnectionUnblocked) => return ConnectionEvent::Unblocked,
+                Some(Event::Error(error)) if !self.status.connected() => {
+                    return ConnectionEvent::Closed(map_error(&error));
+                }
+                None => return ConnectionEvent::Closed(ClientError::Lost),
+                // Channel errors arrive here too. The affected route handles them.
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Returns the most recent buffered error, or `Lost` if no error is buffered.
+    fn last_error(&mut self) -> ClientError {
+        let mut last = ClientError::Lost;
+        let drain = async {
+            while let Some(event) = self.stream.next().await {
+                if let Event::Error(error) = event {
+                    last = map_error(&error);
+                }
+            }
+        };
+        let _: Option<()> = futures_util::FutureExt::now_or_never(drain);
+        last
+    }
+}
+
+/// An AMQP channel. Each route has its own, so that a channel exception affects only that route.
+#[derive(Debug, Clone)]
+pub(crate) struct Channel {
+    /// Wrapped in an `Arc` because every publish clones it, and cloning a `lapin::Channel` updates
+    /// about a dozen reference counts.
+    inner: Arc<lapin::Channel>,
+    returns: ReturnTracker,
+    frame_max: usize,
+}
+
+/// The options of `basic.consume`.
+#[derive(Debug, Default)]
+pub(crate) struct ConsumeOptions {
+    /// Whether the broker considers messages acknowledged as soon as it sends them.
+    pub(crate) no_ack: bool,
+    pub(crate) exclusive: bool,
+    pub(crate) arguments: Table,
+}
+
+impl Channel {
+    pub(crate) async fn check_queue(&self, name: &str) -> Result<(), ClientError> {
+        let options = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let checked = self
+            .inner
+            .queue_declare(short_string(name)?, options, FieldTable::default());
+        checked.await?;
+        Ok(())
+    }
+
+    pub(crate) async fn check_exchange(&self, name: &str) -> Result<(), ClientError> {
+        let options = ExchangeDeclareOptions {
+            passive: true,
+            ..ExchangeDeclareOptions::default()
+        };
+        let checked = self.inner.exchange_declare(
+            short_string(name)?,
+            ExchangeKind::Direct,
+            options,
+            FieldTable::default(),
+        );
+        Ok(checked.await?)
+    }
+
+    pub(crate) async fn declare_exchange(
+        &self,
+        exchange: &Exchange,
+        arguments: Table,
+    ) -> Result<(), ClientError> {
+        let kind = ExchangeKind::Custom(short_string(exchange.kind())?.as_str().to_owned());
+        let options = ExchangeDeclareOptions {
+            passive: false,
+            durable: exchange.durable,
+            auto_delete: exchange.auto_delete,
+            internal: false,
+            nowait: false,
+        };
+        let name = short_string(&exchange.name)?;
+        let declared = self
+            .inner
+            .exchange_declare(name, kind, options, table(arguments)?);
+        Ok(declared.await?)
+    }
+
+    /// Declares a queue and returns its name, which the broker may have chosen.
+    pub(crate) async fn declare_queue(
+        &self,
+        queue: &Queue,
+        arguments: Table,
+    ) -> Result<Box<str>, ClientError> {
+        let options = QueueDeclareOptions {
+            passive: false,
+            durable: queue.durable,
+            exclusive: queue.exclusive,
+            auto_delete: queue.auto_delete,
+            nowait: false,
+        };
+        let name = short_string(&queue.name)?;
+        let declared = self.inner.queue_declare(name, options, table(arguments)?);
+        let declared = declared.await?;
+        Ok(declared.name().as_str().into())
+    }
+
+    pub(crate) async fn bind(
+        &self,
+        binding: &Binding,
+        arguments: Table,
+    ) -> Result<(), ClientError> {
+        let source = short_string(&binding.exchange)?;
+        let key = short_string(&binding.routing_key)?;
+        let (queue, options) = (short_string(&binding.queue)?, QueueBindOptions::default());
+        let bound = self
+            .inner
+            .queue_bind(queue, source, key, options, table(arguments)?);
+        Ok(bound.await?)
+    }
+
+    /// Limits the unacknowledged deliveries per consumer. Applies only to consumers created
+    /// afterwards.
+    pub(crate) async fn set_prefetch(&self, deliveries: u16) -> Result<(), ClientError> {
+        let options = BasicQosOptions { global: false };
+        Ok(self.inner.basic_qos(deliveries, options).await?)
+    }
+
+    /// Enables publisher confirms.
+    pub(crate) async fn enable_confirms(&self) -> Result<(), ClientError> {
+        let options = ConfirmSelectOptions::default();
+        Ok(self.inner.confirm_select(options).await?)
+    }
+
+    pub(crate) async fn consume(
+        &self,
+        queue: &str,
+        consume_options: ConsumeOptions,
+    ) -> Result<Consumer, ClientError> {
+        let options = BasicConsumeOptions {
+            no_local: false,
+            no_ack: consume_options.no_ack,
+            exclusive: consume_options.exclusive,
+            nowait: false,
+        };
+        let consumer = self.inner.basic_consume(
+            short_string(queue)?,
+            "".into(),
+            options,
+            table(consume_options.arguments)?,
+        );
+        let inner = consumer.await?;
+        Ok(Consumer { inner })
+    }
+
+    /// Cancels the consumer. Deliveries that were already received stay unacknowledged.
+    pub(crate) async fn cancel(&self, consumer: &Consumer) -> Result<(), ClientError> {
+        let tag = consumer.inner.tag();
+        let cancelled = self.inner.basic_cancel(tag, BasicCancelOptions::default());
+        Ok(cancelled.await?)
+    }
+
+    /// Acknowledges a delivery and, with `multiple`, all earlier ones.
+    pub(crate) async fn ack(&self, tag: u64, multiple: bool) -> Result<(), ClientError> {
+        let options = BasicAckOptions { multiple };
+        Ok(self.inner.basic_ack(tag, options).await?)
+    }
+
+    /// Rejects a delivery. The broker requeues it or dead-letters it.
+    pub(crate) async fn nack(&self, tag: u64, requeue: bool) -> Result<(), ClientError> {
+        let options = BasicNackOptions {
+            multiple: false,
+            requeue,
+        };
+        Ok(self.inner.basic_nack(tag, options).await?)
+    }
+
+    /// Returns whether the properties fit into one frame. A larger content header would close the
+    /// connection, which other routes share.
+    pub(crate) fn fits_in_frame(&self, properties: &Properties) -> bool {
+        properties.frame_len() <= self.frame_max
+    }
+
+    /// Publishes a message and waits for the publisher confirm.
+    ///
+    /// The message is sent on the first poll, so futures that are polled in order publish in order.
+    /// It must have an [ID](Properties::id), which identifies it if the broker returns it.
+    pub(crate) fn publish(
+        &self,
+        exchange: &str,
+        routing_key: &str,
+        mandatory: bool,
+        properties: Properties,
+        payload: Bytes,
+    ) -> PublisherConfirm {
+        let (channel, returns) = (Arc::clone(&self.inner), self.returns.clone());
+        let (writer, key) = (Arc::clone(&channel), routing_key.to_owned());
+        let id = Box::<str>::from(properties.id());
+        let options = BasicPublishOptions {
+            mandatory,
+            immediate: false,
+        };
+        let names =
+            short_string(exchange).and_then(|exchange| Ok((exchange, short_string(routing_key)?)));
+        let names = names.and_then(|names| {
+            self.fits_in_frame(&properties)
+                .then_some(names)
+                .ok_or(ClientError::Unencodable)
+        });
+        // Boxed separately so that this large future is freed before the long wait for the confirm.
+        let written = Box::pin(async move {
+            let ((exchange, key), properties) = (names?, to_properties(properties)?);
+            let written = writer.basic_publish(exchange, key, options, &payload, properties);
+            written.await.map_err(ClientError::from)
+        });
+        Box::pin(async move {
+            let confirm = written.await?;
+            let confirmed = confirm.await?;
+            // The broker also acknowledges a message that it returned.
+            if returns.take(channel.id(), &key, &id) {
+                return Ok(PublishResult::Unroutable);
+            }
+            Ok(match confirmed {
+                lapin::Confirmation::Ack(_) | lapin::Confirmation::NotRequested => {
+                    PublishResult::Confirmed
+                }
+                lapin::Confirmation::Nack(_) => PublishResult::Nacked,
+            })
+        })
+    }
+
+    /// Closes the channel. The broker requeues its unacknowledged deliveries.
+    pub(crate) async fn close(&self) {
+        // The channel may be closed already.
+        let _: lapin::Result<()> = self.inner.close(200, "OK".into()).await;
+        self.returns.clear_channel(self.inner.id());
+    }
+}
+
+/// The pending result of a publish. Dropping it does not recall a message that was sent.
+pub(crate) type PublisherConfirm =
+    Pin<Box<dyn Future<Output = Result<PublishResult, ClientError>> + Send>>;
+
+/// The broker's response to a published message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PublishResult {
+    /// The broker accepted the message (`basic.ack`).
+    Confirmed,
+    /// The message reached no queue (`basic.return`).
+    Unroutable,
+    /// The broker rejected the message (`basic.nack`), temporarily or permanently.
+    Nacked,
+}
+
+/// A consumer of a queue.
+#[derive(Debug)]
+pub(crate) struct Consumer {
+    inner: lapin::Consumer,
+}
+
+/// A received message with its delivery tag.
+#[derive(Debug)]
+pub(crate) struct ChannelDelivery {
+    pub(crate) tag: u64,
+    pub(crate) message: ReceivedMessage,
+}
+
+impl Consumer {
+    /// Polls for the next delivery. Returns `None` once the consumer is cancelled, by us or by the
+    /// broker, as happens when the queue is deleted.
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<ChannelDelivery, ClientError>>> {
+        let delivery = ready!(self.inner.poll_next_unpin(cx));
+        Poll::Ready(delivery.map(|delivery| Ok(ChannelDelivery::new(delivery?))))
+    }
+}
+
+impl ChannelDelivery {
+    fn new(delivery: lapin::message::Delivery) -> Self {
+        Self {
+            tag: delivery.delivery_tag,
+            message: ReceivedMessage {
+                exchange: delivery.exchange.as_str().into(),
+                routing_key: delivery.routing_key.as_str().into(),
+                redelivered: delivery.redelivered,
+                properties: from_properties(&delivery.properties),
+                payload: delivery.data.into(),
+            },
+        }
+    }
+}

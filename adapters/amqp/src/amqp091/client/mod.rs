@@ -1,0 +1,30 @@
+//! Connections to an AMQP 0-9-1 broker. No type of the `lapin` library is visible outside this
+//! module.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `managed` | keeps one connection open |
+//! | `open` | dials the broker and performs the handshake |
+//! | `frame_sanitizer` | repairs incoming frames that `lapin` would treat as fatal |
+//! | `heartbeat` | detects a silent broker |
+//! | `returns` | matches `basic.return` to published messages |
+//! | `connection` | connections, channels, consumers and publisher confirms |
+//! | `topology` | checks and declares queues, exchanges and bindings |
+//! | `value` | field values and message properties |
+//! | `convert` | converts field values and properties in both directions |
+
+mod connection;
+mod convert;
+mod frame_sanitizer;
+mod heartbeat;
+pub(crate) mod managed;
+mod open;
+mod returns;
+pub(crate) mod topology;
+pub(crate) mod value;
+
+pub(crate) use connection::{
+    Channel, ChannelDelivery, ClientError, Connection, ConnectionEvent, ConsumeOptions, Consumer,
+    PublishResult, PublisherConfirm,
+};
+pub(crate) use open::open;

@@ -1,0 +1,404 @@
+//! Checks and declares queues, exchanges and bindings. Nothing is ever changed or deleted.
+
+mod watch;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::value::{Table, Value};
+use super::{Channel, ClientError, Connection};
+use crate::amqp091::config::{Exchange, Queue, QueueKind, TopologyMode};
+use crate::arguments::Argument;
+
+/// How long declarations may take. A broker that has lost its quorum responds late or never.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The setup that a route performs before it uses a channel. See [`TopologyMode`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Topology {
+    /// No setup.
+    Off,
+    /// Checks that the route's queue or exchange exists.
+    Passive,
+    /// Declares everything.
+    Declare(Declarations),
+    /// Declares the queues and exchanges that do not exist, and all bindings.
+    IfMissing(Declarations),
+}
+
+/// The objects that a route declares, in this order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Declarations {
+    /// The exchanges.
+    pub exchanges: Vec<Exchange>,
+    /// The queues.
+    pub queues: Vec<Queue>,
+    /// The bindings.
+    pub bindings: Vec<Binding>,
+}
+
+/// A binding of a queue to an exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    /// The exchange.
+    pub exchange: Box<str>,
+    /// The queue. An empty name refers to the queue that the channel declared last.
+    pub queue: Box<str>,
+    /// The binding key.
+    pub routing_key: Box<str>,
+    /// The arguments.
+    pub arguments: BTreeMap<String, Argument>,
+}
+
+impl Binding {
+    /// Creates a binding.
+    #[must_use]
+    pub fn new(exchange: &str, queue: &str, routing_key: &str) -> Self {
+        Self {
+            exchange: exchange.into(),
+            queue: queue.into(),
+            routing_key: routing_key.into(),
+            arguments: BTreeMap::new(),
+        }
+    }
+}
+
+impl Exchange {
+    /// Creates a durable topic exchange.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn kind(&self) -> &str {
+        self.kind.as_deref().unwrap_or("topic")
+    }
+
+    fn arguments(&self) -> Table {
+        argument_table(&self.arguments, &[])
+    }
+}
+
+impl Queue {
+    /// Creates a durable classic queue.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Creates a queue that the broker names, and deletes with the connection.
+    #[must_use]
+    pub fn temporary() -> Self {
+        Self {
+            durable: false,
+            exclusive: true,
+            auto_delete: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether a confirmed persistent message in this queue survives a power loss.
+    pub(crate) const fn is_durable(&self) -> bool {
+        self.durable && !self.exclusive && !matches!(self.kind, QueueKind::Stream)
+    }
+
+    fn arguments(&self) -> Table {
+        let kind = match self.kind {
+            // Old brokers do not support the argument.
+            QueueKind::Classic => None,
+            QueueKind::Quorum => Some("quorum"),
+            QueueKind::Stream => Some("stream"),
+        };
+        let (exchange, key) = (&self.dead_letter_exchange, &self.dead_letter_routing_key);
+        let named = [
+            ("x-queue-type", kind),
+            ("x-dead-letter-exchange", exchange.as_deref()),
+            ("x-dead-letter-routing-key", key.as_deref()),
+        ];
+        argument_table(&self.arguments, &named)
+    }
+}
+
+pub(crate) fn argument_table(
+    arguments: &BTreeMap<String, Argument>,
+    named: &[(&str, Option<&str>)],
+) -> Table {
+    let arguments = arguments.iter().map(|(name, argument)| {
+        let value = match argument {
+            Argument::Text(text) => text.as_str().into(),
+            Argument::Integer(number) => Value::I64(*number),
+            Argument::Bool(flag) => Value::Bool(*flag),
+            Argument::List(texts) => {
+                Value::Array(texts.iter().map(|text| text.as_str().into()).collect())
+            }
+        };
+        (name.as_str().into(), value)
+    });
+    let named = named
+        .iter()
+        .filter_map(|&(name, text)| Some((name.into(), text?.into())));
+    arguments.chain(named).collect()
+}
+
+/// A queue or an exchange at the broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BrokerObject<'a> {
+    Queue(&'a str),
+    Exchange(&'a str),
+}
+
+impl BrokerObject<'_> {
+    /// Checks that the object exists.
+    pub(crate) async fn check(self, connection: &Connection) -> Result<(), ClientError> {
+        with_response_timeout(self.declare_passively(connection)).await
+    }
+
+    /// Uses a separate channel, because an error closes it.
+    async fn declare_passively(self, connection: &Connection) -> Result<(), ClientError> {
+        let channel = connection.channel().await?;
+        let checked = match self {
+            Self::Queue(name) => channel.check_queue(name).await,
+            Self::Exchange(name) => channel.check_exchange(name).await,
+        };
+        channel.close().await;
+        checked
+    }
+
+    async fn is_missing(self, connection: &Connection) -> Result<bool, ClientError> {
+        match self.declare_passively(connection).await {
+            Err(ClientError::Exception { code: 404, .. }) => Ok(true),
+            // A user may publish to a queue that it cannot inspect, or that is exclusive.
+            Ok(())
+            | Err(ClientError::Exception {
+                code: 403 | 405, ..
+            }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl fmt::Display for BrokerObject<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Queue(name) => write!(f, "queue `{name}`"),
+            Self::Exchange(name) => write!(f, "exchange `{name}`"),
+        }
+    }
+}
+
+impl Topology {
+    pub(crate) fn new(mode: TopologyMode, declared: Declarations) -> Self {
+        match mode {
+            TopologyMode::Off => Self::Off,
+            TopologyMode::Passive => Self::Passive,
+            TopologyMode::Declare => Self::Declare(declared),
+            TopologyMode::IfMissing => Self::IfMissing(declared),
+        }
+    }
+
+    pub(crate) const fn declared(&self) -> Option<&Declarations> {
+        match self {
+            Self::Declare(declared) | Self::IfMissing(declared) => Some(declared),
+            Self::Off | Self::Passive => None,
+        }
+    }
+
+    /// Returns the declared queue of this name. The empty name selects the first one.
+    pub(crate) fn queue(&self, name: &str) -> Option<&Queue> {
+        let mut queues = self.declared()?.queues.iter();
+        queues.find(|queue| name.is_empty() || *queue.name == *name)
+    }
+
+    fn exchange(&self, name: &str) -> Option<&Exchange> {
+        let mut exchanges = self.declared()?.exchanges.iter();
+        exchanges.find(|exchange| *exchange.name == *name)
+    }
+
+    pub(crate) fn declares(&self, object: BrokerObject<'_>) -> bool {
+        match object {
+            BrokerObject::Queue(name) => self.queue(name).is_some(),
+            BrokerObject::Exchange(name) => self.exchange(name).is_some(),
+        }
+    }
+
+    /// Returns whether the declarations make `exchange` route `routing_key` to a queue, or `None`
+    /// if only the broker can tell.
+    pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> Option<bool> {
+        if exchange.is_empty() {
+            return Some(!routing_key.is_empty() && self.queue(routing_key).is_some());
+        }
+        let kind = match self {
+            // An existing exchange may have another type.
+            Self::IfMissing(_) => None,
+            Self::Off | Self::Passive | Self::Declare(_) => {
+                self.exchange(exchange).map(Exchange::kind)
+            }
+        };
+        let selects = |binding: &Binding| {
+            let key = &*binding.routing_key;
+            let has_inner_wildcard = key.trim_end_matches('#').contains('#');
+            match kind {
+                Some("fanout") => Some(true),
+                Some("direct") => Some(key == routing_key),
+                Some("topic") if !has_inner_wildcard => Some(matches_topic(key, routing_key)),
+                None if key == routing_key && binding.arguments.is_empty() => Some(true),
+                Some(_) | None => None,
+            }
+        };
+        let bindings = self.declared().into_iter().flat_map(|all| &all.bindings);
+        let results = bindings
+            .filter(|binding| *binding.exchange == *exchange)
+            .map(selects);
+        let mut any = Some(false);
+        for result in results {
+            match result {
+                Some(true) => return result,
+                Some(false) => {}
+                None => any = None,
+            }
+        }
+        any
+    }
+
+    /// Declares the missing objects in [`IfMissing`](Self::IfMissing) mode, on short-lived
+    /// channels. Does nothing in the other modes. Returns whether it created a queue.
+    pub(crate) async fn declare_missing(
+        &self,
+        connection: &Connection,
+    ) -> Result<bool, ClientError> {
+        let Self::IfMissing(declared) = self else {
+            return Ok(false);
+        };
+        with_response_timeout(declared.declare_missing(connection)).await
+    }
+
+    /// Prepares `channel` to consume a queue. Returns its name, which the broker may have chosen.
+    pub(crate) async fn prepare_queue(
+        &self,
+        channel: &Channel,
+        name: &str,
+    ) -> Result<Box<str>, ClientError> {
+        let mut chosen = None;
+        match self {
+            Self::Off => {}
+            Self::Passive | Self::IfMissing(_) => {
+                with_response_timeout(channel.check_queue(name)).await?
+            }
+            Self::Declare(declared) => {
+                chosen = with_response_timeout(declared.declare(channel)).await?
+            }
+        }
+        Ok(chosen
+            .filter(|_| name.is_empty())
+            .unwrap_or_else(|| name.into()))
+    }
+
+    /// Prepares `channel` to publish to an exchange.
+    pub(crate) async fn prepare_exchange(
+        &self,
+        channel: &Channel,
+        name: &str,
+    ) -> Result<(), ClientError> {
+        match self {
+            // The default exchange always exists, and cannot be declared.
+            Self::Passive if !name.is_empty() => {
+                with_response_timeout(channel.check_exchange(name)).await
+            }
+            Self::Declare(declared) => with_response_timeout(declared.declare(channel))
+                .await
+                .map(drop),
+            Self::Off | Self::Passive | Self::IfMissing(_) => Ok(()),
+        }
+    }
+}
+
+/// Matches the key of a topic binding. A `#` that is not the last word matches nothing here.
+fn matches_topic(pattern: &str, routing_key: &str) -> bool {
+    let mut words = routing_key.split('.').filter(|_| !routing_key.is_empty());
+    let mut patterns = pattern.split('.').peekable();
+    while let Some(pattern) = patterns.next() {
+        if pattern == "#" {
+            return patterns.peek().is_none();
+        }
+        if words
+            .next()
+            .is_none_or(|word| pattern != "*" && pattern != word)
+        {
+            return false;
+        }
+    }
+    words.next().is_none()
+}
+
+async fn with_response_timeout<T>(
+    request: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await;
+    result.unwrap_or(Err(ClientError::Timeout))
+}
+
+impl Declarations {
+    /// Declares the bindings and the objects that do not exist. Returns whether it created a queue.
+    async fn declare_missing(&self, connection: &Connection) -> Result<bool, ClientError> {
+        let mut missing = Self {
+            bindings: self.bindings.clone(),
+            ..Self::default()
+        };
+        for exchange in &self.exchanges {
+            if BrokerObject::Exchange(&exchange.name)
+                .is_missing(connection)
+                .await?
+            {
+                missing.exchanges.push(exchange.clone());
+            }
+        }
+        for queue in &self.queues {
+            if BrokerObject::Queue(&queue.name)
+                .is_missing(connection)
+                .await?
+            {
+                missing.queues.push(queue.clone());
+            }
+        }
+        if missing != Self::default() {
+            missing.declare_on_new_channel(connection).await?;
+        }
+        Ok(!missing.queues.is_empty())
+    }
+
+    async fn declare_on_new_channel(&self, connection: &Connection) -> Result<(), ClientError> {
+        let channel = connection.channel().await?;
+        let result = self.declare(&channel).await;
+        channel.close().await;
+        result.map(drop)
+    }
+
+    /// Declares everything, and returns the name of the first queue.
+    async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, ClientError> {
+        for exchange in &self.exchanges {
+            channel
+                .declare_exchange(exchange, exchange.arguments())
+                .await?;
+        }
+        let mut first = None;
+        for queue in &self.queues {
+            first.get_or_insert(channel.declare_queue(queue, queue.arguments()).await?);
+        }
+        for binding in &self.bindings {
+            channel
+                .bind(binding, argument_table(&binding.arguments, &[]))
+                .await?;
+        }
+        Ok(first)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,389 @@
+//! Converts the properties of an AMQP 0-9-1 message to an envelope's headers and back.
+
+mod field_text;
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
+
+use crate::amqp091::client::value::{DeliveryMode, is_short_string};
+use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};
+use crate::headers::{
+    ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
+    EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
+    MQTT_RESPONSE_TOPIC, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, USER_ID, add_gateway_headers,
+    fields, is_from_amqp, is_in_trace, merge_repeated, push_application_header, push_durability,
+    trace_context,
+};
+use crate::metrics::DroppedHeaders;
+use crate::text::{from_base64url, random_id};
+use crate::topic::{ERROR, ID, PEER, SENT_TO, VIA, is_forged};
+use field_text::{from_text, to_text};
+
+/// Ten years. RabbitMQ closes the channel if `expiration` is longer.
+const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
+
+/// Maps an incoming message's properties into an envelope.
+pub(super) struct PropertyMapper<'a> {
+    pub(super) message: &'a ReceivedMessage,
+    /// Whether the route replaces the topic, so that the routing key must be kept as a header.
+    pub(super) rewrites_topic: bool,
+    /// Whether to add the publisher's `user-id` as a header.
+    pub(super) add_client_headers: bool,
+    /// Whether the gateway sends the reply itself, so that `reply-to` must not be forwarded.
+    pub(super) is_request: bool,
+}
+
+impl PropertyMapper<'_> {
+    /// Fills the envelope.
+    ///
+    /// # Errors
+    ///
+    /// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
+    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<DroppedHeaders, DropCause> {
+        let (message, properties) = (self.message, &self.message.properties);
+        // The route performs the loop check.
+        let via = properties.text_header(VIA);
+        let via = via.filter(|_| !is_new_attempt(message)).map(Via::parse);
+        envelope.via = via.and_then(Result::ok).unwrap_or_default();
+        envelope.trace = trace_context(|name| properties.text_header(name));
+        let millis = properties.expiration.as_deref().map(str::parse);
+        // 0 means "only if a consumer is ready", which the destination decides again.
+        if let Some(Ok(millis @ 1..)) = millis {
+            let lifetime = Duration::from_millis(millis);
+            envelope.expires_at = envelope.received_at.checked_add(lifetime);
+        }
+        let mut writer = HeaderWriter::new(&mut envelope.headers);
+        envelope.content_type = writer
+            .valid(properties.content_type.as_deref())
+            .map(Into::into);
+        let user_id = properties.user_id.as_deref();
+        let has_routing_key = self.rewrites_topic && !message.routing_key.is_empty();
+        writer.properties([
+            (CORRELATION_ID, properties.correlation_id.as_deref()),
+            (
+                REPLY_TO,
+                properties.reply_to.as_deref().filter(|_| !self.is_request),
+            ),
+            (USER_ID, user_id.filter(|_| self.add_client_headers)),
+            (
+                EXCHANGE,
+                Some(&*message.exchange).filter(|name| !name.is_empty()),
+            ),
+            (
+                "amqp.routing-key",
+                has_routing_key.then_some(&*message.routing_key),
+            ),
+            ("amqp.redelivered", message.redelivered.then_some("1")),
+        ])?;
+        writer.finish(properties, envelope.trace.as_deref())
+    }
+}
+
+/// Returns whether the broker has dead-lettered `message` since a gateway published it. Retry
+/// queues work this way, so the message may pass the same routes again.
+///
+/// `x-death` alone cannot tell: routes forward it, and RabbitMQ 4 resets its count on a publish.
+fn is_new_attempt(message: &ReceivedMessage) -> bool {
+    let properties = &message.properties;
+    has_died(properties)
+        && properties.text_header(SENT_TO)
+            != Some(&sent_to(&message.exchange, &message.routing_key))
+}
+
+/// Adds the header by which [`is_new_attempt`] recognizes a message that has not moved since.
+pub(super) fn record_destination(properties: &mut Properties, exchange: &str, routing_key: &str) {
+    if has_died(properties) {
+        let value = Value::Text(sent_to(exchange, routing_key).into());
+        properties.headers.push((SENT_TO.into(), value));
+    }
+}
+
+fn has_died(properties: &Properties) -> bool {
+    matches!(properties.header("x-death"), Some(Value::Array(_)))
+}
+
+fn sent_to(exchange: &str, routing_key: &str) -> String {
+    format!("{exchange}/{routing_key}")
+}
+
+/// Appends the properties and headers of a message or a reply.
+struct HeaderWriter<'a> {
+    headers: &'a mut Headers,
+    dropped: DroppedHeaders,
+}
+
+impl<'a> HeaderWriter<'a> {
+    fn new(headers: &'a mut Headers) -> Self {
+        let dropped = DroppedHeaders::default();
+        Self { headers, dropped }
+    }
+
+    /// Returns `text`, unless the sender's value was not UTF-8.
+    fn valid<'t>(&mut self, text: Option<&'t str>) -> Option<&'t str> {
+        let is_invalid = text.is_some_and(|text| text.contains(INVALID_UTF8_MARKER));
+        self.dropped.others += u64::from(is_invalid);
+        text.filter(|_| !is_invalid)
+    }
+
+    fn properties<'t>(
+        &mut self,
+        properties: impl IntoIterator<Item = (&'t str, Option<&'t str>)>,
+    ) -> Result<(), DropCause> {
+        for (name, value) in properties {
+            if let Some(value) = self.valid(value) {
+                self.headers.push(name, value).map_err(too_large)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends everything that messages and replies have in common.
+    fn finish(
+        mut self,
+        properties: &Properties,
+        trace: Option<&Trace>,
+    ) -> Result<DroppedHeaders, DropCause> {
+        let priority = properties.priority.map(|value| value.to_string());
+        let timestamp = properties.timestamp.map(|value| value.to_string());
+        self.properties([
+            (CONTENT_ENCODING, properties.content_encoding.as_deref()),
+            (MESSAGE_ID, properties.message_id.as_deref()),
+            (PRIORITY, priority.as_deref()),
+            (EXPIRATION, properties.expiration.as_deref()),
+            (KIND, properties.kind.as_deref()),
+            (APP_ID, properties.app_id.as_deref()),
+            (TIMESTAMP, timestamp.as_deref()),
+        ])?;
+        for (name, value) in &properties.headers {
+            if name.contains(INVALID_UTF8_MARKER) {
+                return Err(DropCause::BadPayload);
+            }
+            match &**name {
+                VIA | ID | SENT_TO => {}
+                name if is_in_trace(trace, name) => {}
+                name if is_forged(name) => self.dropped.reserved += 1,
+                name => {
+                    let (text, value_type) = to_text(value);
+                    push_application_header(self.headers, name, &text, value_type)
+                        .map_err(too_large)?;
+                }
+            }
+        }
+        let persistent = match properties.delivery_mode {
+            DeliveryMode::Unset => "",
+            DeliveryMode::Transient => "0",
+            DeliveryMode::Persistent => "1",
+        };
+        push_durability(self.headers, PERSISTENT, persistent).map_err(too_large)?;
+        Ok(self.dropped)
+    }
+}
+
+const fn too_large(_error: HeadersError) -> DropCause {
+    DropCause::HeadersTooLarge
+}
+
+/// Builds the properties of outgoing messages.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PropertyBuilder {
+    /// Whether a message is persistent unless a 0-9-1 publisher chose its delivery mode.
+    pub(super) persistent: bool,
+    /// Whether `CC` and `BCC` are forwarded. They add routing keys, so the operator must opt in.
+    pub(super) allow_cc: bool,
+    /// Whether `user-id` is forwarded. The broker checks it against the gateway's login.
+    pub(super) allow_user_id: bool,
+}
+
+impl PropertyBuilder {
+    /// Returns the properties for an envelope, and the number of dropped headers.
+    pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
+        let (mut properties, dropped) = self.for_headers(&envelope.headers);
+        properties.content_type = envelope.content_type.clone();
+        if envelope.dead_letter.is_some() {
+            // A dead letter must stay until an operator has seen it.
+            properties.expiration = None;
+        } else if properties.expiration.is_none() {
+            properties.expiration = envelope.expires_at.and_then(|at| {
+                // With 0, the message would expire unless a consumer is ready immediately.
+                let remaining = at.saturating_duration_since(now).as_millis().max(1);
+                (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
+            });
+        }
+        add_gateway_headers(envelope, |name, value| {
+            properties.headers.push((name.into(), value.into()));
+        });
+        identify(&mut properties, &envelope.headers, || {
+            envelope.id.to_string().into()
+        });
+        (properties, dropped)
+    }
+
+    /// Returns the properties of a reply to a 0-9-1 requester.
+    pub(super) fn for_reply(self, reply: &Reply) -> Properties {
+        let (mut properties, _) = self.for_headers(&reply.headers);
+        properties.content_type = reply.content_type.clone();
+        if let Some(peer) = &reply.peer {
+            let peer = peer.to_string();
+            properties.headers.push((PEER.into(), Value::from(&*peer)));
+        }
+        if let Some(failure) = reply.failure {
+            properties
+                .headers
+                .push((ERROR.into(), failure.as_str().into()));
+        }
+        identify(&mut properties, &reply.headers, random_id);
+        properties
+    }
+
+    fn for_headers(self, headers: &Headers) -> (Properties, u64) {
+        let mut properties = Properties {
+            delivery_mode: match (headers.get(PERSISTENT), self.persistent) {
+                (Some(""), _) => DeliveryMode::Unset,
+                (Some("1"), _) | (None, true) => DeliveryMode::Persistent,
+                (Some(_), _) | (None, false) => DeliveryMode::Transient,
+            },
+            ..Properties::default()
+        };
+        let mut dropped = 0;
+        for (field, text, value_type) in fields(headers) {
+            match field {
+                Field::Property(USER_ID) if !self.allow_user_id => {}
+                // RabbitMQ's time to live is per queue, so the sender's value applies again.
+                Field::Property(EXPIRATION) if headers.get(PERSISTENT).is_none() => {}
+                Field::Property(name) => set_property(&mut properties, name, text, value_type),
+                Field::Application("CC" | "BCC") if !self.allow_cc => dropped += 1,
+                Field::Application(name) => {
+                    properties
+                        .headers
+                        .push((name.into(), to_value(text, value_type)));
+                }
+            }
+        }
+        merge_repeated(&mut properties.headers, |name| &**name, append);
+        (properties, dropped)
+    }
+}
+
+/// Sets the property that the envelope header `name` holds, or its equivalent.
+fn set_property(properties: &mut Properties, name: &str, text: &str, value_type: HeaderType) {
+    let owned = || Some(Box::from(text));
+    let headers = &mut properties.headers;
+    match name {
+        CONTENT_ENCODING => properties.content_encoding = owned(),
+        // `lapin` reads a short string with NUL, but cannot write it.
+        MESSAGE_ID if text.contains('\0') => headers.push(("x-message-id".into(), text.into())),
+        MESSAGE_ID => properties.message_id = owned(),
+        PRIORITY => properties.priority = text.parse().ok(),
+        EXPIRATION => properties.expiration = owned(),
+        KIND => properties.kind = owned(),
+        APP_ID => properties.app_id = owned(),
+        USER_ID => properties.user_id = owned(),
+        TIMESTAMP => properties.timestamp = text.parse().ok(),
+        CREATION_TIME => properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000),
+        CORRELATION_ID | MQTT_CORRELATION => {
+            let is_binary = name == MQTT_CORRELATION || value_type.code() == b'x';
+            let value = match is_binary.then(|| from_base64url(text)).flatten() {
+                Some(bytes) => String::from_utf8(bytes).map_or_else(
+                    |invalid| Value::Bytes(invalid.into_bytes()),
+                    |text| Value::Text(text.into()),
+                ),
+                None => text.into(),
+            };
+            properties.correlation_id = short_or_header(value, "x-correlation-id", headers);
+        }
+        REPLY_TO | MQTT_RESPONSE_TOPIC => {
+            properties.reply_to = short_or_header(text.into(), "x-reply-to", headers);
+        }
+        _ => match name.strip_prefix(ANNOTATION_PREFIX) {
+            Some(KIND_ANNOTATION) => properties.kind = owned(),
+            Some(APP_ID_ANNOTATION) => properties.app_id = owned(),
+            // RabbitMQ converts the same annotations to headers.
+            Some(name) if name.starts_with("x-") && name != VIA && !is_forged(name) => {
+                headers.push((name.into(), to_value(text, value_type)));
+            }
+            Some(_) | None => {}
+        },
+    }
+}
+
+/// Returns `value` if a property can hold it, and otherwise adds it as the header `name`.
+fn short_or_header(value: Value, name: &str, headers: &mut Table) -> Option<Box<str>> {
+    match value {
+        Value::Text(text) if is_short_string(&text) => Some(text),
+        value => {
+            headers.push((name.into(), value));
+            None
+        }
+    }
+}
+
+fn to_value(text: &str, value_type: HeaderType) -> Value {
+    from_text(text, value_type).unwrap_or_else(|| text.into())
+}
+
+/// Collects the values of a repeated header in an array.
+fn append(first: &mut Value, later: &Value) {
+    match first {
+        Value::Array(values) => values.push(later.clone()),
+        _ => *first = Value::Array(vec![first.clone(), later.clone()]),
+    }
+}
+
+/// Gives a message without a `message-id` the ID by which a `basic.return` is matched to it. A
+/// resend has the same one, so consumers can detect it.
+fn identify(properties: &mut Properties, headers: &Headers, id: impl FnOnce() -> Box<str>) {
+    match (&properties.message_id, is_from_amqp(headers)) {
+        (Some(_), _) => {}
+        (None, true) => properties.headers.push((ID.into(), Value::Text(id()))),
+        (None, false) => properties.message_id = Some(id()),
+    }
+}
+
+/// Returns the properties of the empty reply that reports a failed request.
+pub(super) fn error_properties(error: &str) -> Properties {
+    Properties {
+        headers: vec![(ERROR.into(), error.into())],
+        delivery_mode: DeliveryMode::Transient,
+        message_id: Some(random_id()),
+        ..Properties::default()
+    }
+}
+
+/// Converts a 0-9-1 responder's reply. Its correlation ID is the gateway's, and is left out.
+///
+/// # Errors
+///
+/// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
+pub(super) fn to_reply(message: ReceivedMessage) -> Result<Reply, DropCause> {
+    let properties = &message.properties;
+    let mut reply = Reply {
+        payload: message.payload,
+        ..Reply::default()
+    };
+    let mut writer = HeaderWriter::new(&mut reply.headers);
+    reply.content_type = writer
+        .valid(properties.content_type.as_deref())
+        .map(Into::into);
+    writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
+    writer.finish(properties, None)?;
+    Ok(reply)
+}
+
+/// Returns the routing keys that the `CC` and `BCC` headers add to a message.
+pub(super) fn cc_keys(properties: &Properties) -> impl Iterator<Item = &str> {
+    let headers = properties.headers.iter();
+    let keys = headers.flat_map(|(name, value)| match (&**name, value) {
+        ("CC" | "BCC", Value::Array(keys)) => keys.as_slice(),
+        _ => &[],
+    });
+    keys.filter_map(|key| match key {
+        Value::Text(key) => Some(&**key),
+        Value::Octets(key) | Value::Bytes(key) => std::str::from_utf8(key).ok(),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,227 @@
+//! The [`Adapter`] for AMQP 1.0 brokers.
+
+use std::sync::Arc;
+
+use tracing::error;
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
+    ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
+use weida_bridge::engine::DeadLetterTarget;
+use weida_bridge::{Adapter, ComponentContext, Level, report};
+
+use super::connector::{Connector, ConnectorConfig};
+use crate::amqp10::config::broker::{
+    Broker, BrokerOptions, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig, SourceConfig,
+};
+use crate::amqp10::config::listener::{default_topic, removed_headers};
+use crate::amqp10::routes::client::rabbitmq_queue_address;
+use crate::broker::{self, BrokerHandle, Mechanism};
+use crate::check;
+
+const MAX_ADDRESS: usize = 512;
+
+/// `[[broker]]` with `protocol = "amqp10"`.
+#[derive(Debug)]
+pub struct Amqp10Broker;
+
+impl Adapter for Amqp10Broker {
+    const PROTOCOL: &'static str = "amqp10";
+    const TITLE: &'static str = "AMQP 1.0";
+    const SCHEMES: &'static [&'static str] = &["amqp", "amqps"];
+    const SYSTEM: &'static str = "amqp";
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::AMQP10);
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = BrokerHandle;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (has_user, section) = (instance.common.username.is_some(), &instance.section);
+        let mechanism = instance.options.amqp.mechanism(has_user);
+        if mechanism == Mechanism::Plain && !has_user {
+            report!(out, error "E009" at section.value("amqp.mechanism"),
+                "`PLAIN` needs a user name";
+                help: "add `username` and `password_env` to this broker, or remove `mechanism`");
+        }
+        broker::check(&instance.common, mechanism, section, out);
+        check::length(section, "amqp.container_id", 1..=1024, "E007", out);
+        InstanceCaps::default()
+    }
+
+    fn source_exchange(_source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        Exchange::Either
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
+        sink.reply.map_or(Exchange::Either, |_| Exchange::Request)
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        let queue = source.queue.as_deref();
+        resolve_address(&mut source.address, queue, false, cx.section, out);
+        broker::source_caps(&cx.instance().name)
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        let queue = sink.queue.as_deref();
+        resolve_address(&mut sink.address, queue, true, cx.section, out);
+        if sink.is_durable() && (sink.settled || !sink.durable) {
+            report!(out, error "E041" at cx.section.value("sink_durability"),
+                "the broker confirms storage only for durable messages that are sent unsettled";
+                help: "remove `durable` and `settled`, or remove `sink_durability`");
+        }
+        let address = sink.address.as_deref().unwrap_or_default();
+        let mut caps = SinkCaps {
+            template: sink.topic.clone(),
+            node_template: Some(crate::amqp10::routes::client::node_name(address, SUBJECT)),
+            // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
+            fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
+            ack_only: sink.reply == Some(ReplyVia::None),
+            losses: Vec::from_iter((!sink.durable).then(broker::transient_loss)),
+            ..broker::sink_caps(&cx.instance().name, sink.is_durable())
+        };
+        if sink.settled {
+            let reason = "with `settled = true`, the broker confirms nothing";
+            caps.reliable = Support::No(reason);
+            (caps.confirms, caps.max_ack) = (Level::Sent, (Level::Sent, reason));
+        }
+        caps
+    }
+
+    fn subscriptions(
+        source: &SourceConfig,
+        _caps: &SourceCaps,
+        sink: &SinkConfig,
+    ) -> Option<Subscriptions> {
+        let (from, to) = (source.address.as_deref()?, sink.address.as_deref()?);
+        let filter = match to.split_once(SUBJECT) {
+            Some((before, after)) => from.strip_prefix(before)?.strip_suffix(after)?,
+            None => (from == to).then_some("#")?,
+        };
+        Some(Subscriptions {
+            filters: vec![filter.to_owned()],
+            may_have_other_bindings: false,
+        })
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for sink in specs.iter().flat_map(|spec| &spec.sinks) {
+            check::request_is_sent_once(&sink.spec, out);
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.name == next.name && current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(BrokerHandle, Task), ComponentError> {
+        let mut config = connector_config(spec);
+        let unique = || format!("{}-{}", spec.settings.name, cx.process.gateway_id);
+        config.broker.amqp.container_id.get_or_insert_with(unique);
+        let connector = Connector::new(config, &cx)?;
+        let handle = BrokerHandle(Arc::clone(connector.metrics()));
+        let task = Task::new(|shutdown| async move {
+            Ok(connector.run(shutdown).await.inspect_err(|error| {
+                error!(code = "AMQ003", err = %error, "AMQP 1.0 connector stopped unexpectedly");
+            })?)
+        });
+        Ok((handle, task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        let mut config = connector_config(spec);
+        // Use another container ID, so that the probe does not take over the links of a running
+        // gateway.
+        config.broker.amqp.container_id = Some(format!("{}-check", spec.settings.name));
+        Box::pin(config.probe()).await
+    }
+}
+
+/// Checks that a `from` or `to` table has either an address or a queue, and derives the queue's
+/// address.
+fn resolve_address(
+    address: &mut Option<String>,
+    queue: Option<&str>,
+    is_sink: bool,
+    section: &Section,
+    out: &mut Diagnostics,
+) {
+    let (key, name) = match (address.as_deref(), queue) {
+        (Some(address), None) => ("address", address),
+        (None, Some(queue)) => ("queue", queue),
+        (Some(_), Some(_)) => {
+            let message = "`queue` and `address` cannot both be set";
+            return out.error("E031", section.key("queue"), message, "remove one of them");
+        }
+        (None, None) => {
+            let help = "add `queue = \"NAME\"`, or `address` in the broker's syntax";
+            return out.error(
+                "E009",
+                section.location(),
+                "neither `queue` nor `address` is set",
+                help,
+            );
+        }
+    };
+    check::length(section, key, 1..=MAX_ADDRESS, "E035", out);
+    let allows_subject = is_sink && queue.is_none();
+    let mut literals = name.split(SUBJECT);
+    if literals.any(|text| text.contains(['{', '}'])) || !allows_subject && name.contains(SUBJECT) {
+        let help = match is_sink {
+            true => "write `{subject}` in `address`, and put the other placeholders in `topic`",
+            false => "write a fixed name",
+        };
+        let message = format!("{name:?} has a placeholder that `{key}` does not support");
+        out.error("E036", section.value(key), message, help);
+    }
+    if let Some(queue) = queue {
+        *address = Some(rabbitmq_queue_address(queue));
+    }
+}
+
+fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
+    let sources = spec.sources.iter().map(|end| {
+        let address = end.config.address.as_deref().unwrap_or_default();
+        NodeSource {
+            route: end.spec.source_route(),
+            address: address.into(),
+            from: end.config.clone(),
+            stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
+            default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(address)),
+            removed_headers: removed_headers(&end.spec),
+            destination: end.spec.destination.clone(),
+        }
+    });
+    let sinks = spec.sinks.iter().map(|end| NodeSink {
+        route: end.spec.sink_route(),
+        address: end.config.address.as_deref().unwrap_or_default().into(),
+        to: end.config.clone(),
+    });
+    let instance = spec.instance();
+    ConnectorConfig {
+        broker: Broker::from_instance(instance, instance.options.amqp.clone()),
+        sources: sources.collect(),
+        sinks: sinks.collect(),
+        drain_timeout: spec.settings.drain_timeout,
+    }
+}

@@ -1,0 +1,102 @@
+//! The gateway's handle to a running listener.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use weida_bridge::Component;
+use weida_bridge::adapter::{
+    ClientSession, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
+};
+use weida_bridge::clients::ClientLoad;
+use weida_bridge::config::Bind;
+use weida_net::{PreparedTls, ServerTls};
+
+use super::listener::Amqp10Listener;
+use super::server::AccessHandle;
+use crate::amqp10::termini::TerminusRegistry;
+
+/// The handle to a running listener. New certificates, ACL rules and connection limits apply in
+/// place. Any other change restarts the listener.
+#[derive(Debug)]
+pub struct ListenerHandle {
+    pub(crate) name: Arc<str>,
+    pub(crate) address: SocketAddr,
+    pub(crate) tls: Option<ServerTls>,
+    pub(crate) access: AccessHandle,
+    pub(crate) termini: Option<Arc<TerminusRegistry>>,
+}
+
+impl Component<Amqp10Listener> for ListenerHandle {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, Amqp10Listener>) -> Reload {
+        let mut current = plan.current.clone();
+        current.acl.clone_from(&plan.next.acl);
+        let apart_from_acl = ReloadPlan {
+            current: &current,
+            next: plan.next,
+            recreated_routes: plan.recreated_routes,
+        };
+        match apart_from_acl.is_unchanged() {
+            true => Reload::InPlace,
+            false => Reload::Restart,
+        }
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, Amqp10Listener>,
+        _cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        let tls = self
+            .tls
+            .as_ref()
+            .zip(plan.next.instance().common.tls.as_ref());
+        let tls = tls
+            .map(|(tls, files)| tls.prepare_reload(files))
+            .transpose()?;
+        let (access, acl) = (self.access.clone(), plan.next.acl.clone());
+        let settings = Arc::clone(&plan.next.settings);
+        Ok(Some(Box::new(move || {
+            tls.into_iter().for_each(PreparedTls::commit);
+            access.reload(acl, &settings.limits);
+        })))
+    }
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        vec![(Arc::clone(&self.name), Bind::Ip(self.address))]
+    }
+
+    /// Returns the durable links.
+    fn sessions(&self) -> Vec<ClientSession> {
+        let links = self.termini.iter().flat_map(|termini| termini.links());
+        let listener_links = links.filter(|link| *link.listener == *self.name);
+        let sessions = listener_links.map(|link| ClientSession {
+            number: link.number,
+            listener: Some(link.listener.into()),
+            client_id: link.container_id.into(),
+            principal: link.principal.into(),
+            connected: link.is_attached,
+            load: ClientLoad {
+                filters: 1,
+                queued: usize::try_from(link.messages).unwrap_or(usize::MAX),
+                queued_bytes: usize::try_from(link.bytes).unwrap_or(usize::MAX),
+                ..ClientLoad::default()
+            },
+            ..ClientSession::default()
+        });
+        sessions.collect()
+    }
+
+    fn subscriptions(&self, number: u64) -> Vec<String> {
+        let links = self.termini.iter().flat_map(|termini| termini.links());
+        let found = links.filter(|link| link.number == number);
+        found.map(|link| link.address.into()).collect()
+    }
+
+    fn end_session(&self, number: u64, purge: bool) -> bool {
+        purge
+            && self
+                .termini
+                .iter()
+                .any(|termini| termini.delete_by_number(number) > 0)
+    }
+}

@@ -1,0 +1,388 @@
+//! Validates and authorizes a client's `attach`, and builds the response.
+
+use std::sync::Arc;
+
+use weida_bridge::metrics::RefusedCause;
+
+use super::shared::ListenerShared;
+use crate::amqp10::codec::{
+    Attach, Condition, DeliveryState, ErrorBody, ExpiryPolicy, Role, SenderSettleMode, Source,
+    Target, Value,
+};
+use crate::amqp10::config::listener::strip_slash;
+use crate::amqp10::routes::listener::{IncomingAddress, OutgoingAddress, SubjectFilter};
+use crate::amqp10::state::LinkParams;
+use crate::amqp10::{ClientIdentity, Permissions};
+use crate::text::random_id;
+
+/// The maximum length of a link name.
+const MAX_NAME: usize = 1024;
+const MAX_ADDRESS: usize = 512;
+/// The credit of a reply or anonymous relay link, which belongs to no single route.
+const DEFAULT_CREDIT: u32 = 128;
+/// The numeric descriptor of the topic filter.
+const TOPIC_FILTER_CODE: u64 = 0x0000_468C_0000_0001;
+const TOPIC_FILTER_NAME: &str = "apache.org:legacy-amqp-topic-binding:string";
+
+/// The rejection of an `attach`: the error for the client, and the cause for the metrics.
+#[derive(Debug)]
+pub(super) struct AttachRejection {
+    pub(super) cause: RefusedCause,
+    pub(super) error: ErrorBody,
+}
+
+impl AttachRejection {
+    pub(super) fn new(cause: RefusedCause, condition: Condition, description: &str) -> Self {
+        let error = ErrorBody::new(condition, description);
+        Self { cause, error }
+    }
+
+    /// Creates the rejection for an `attach` that exceeds a limit.
+    pub(super) fn over_limit(description: &str) -> Self {
+        Self::new(
+            RefusedCause::Limit,
+            Condition::ResourceLimitExceeded,
+            description,
+        )
+    }
+
+    /// Creates the rejection for an attempt to resume a link that is not stored.
+    pub(super) fn no_terminus() -> Self {
+        let description = "cannot resume the link: no stored terminus exists";
+        Self::new(RefusedCause::Unsupported, Condition::NotFound, description)
+    }
+}
+
+/// The kind of link that an accepted `attach` creates.
+pub(super) enum AuthorizedLink {
+    /// The client sends to this address.
+    Incoming(Arc<IncomingAddress>, LinkParams),
+    /// The client sends replies to requests from routes.
+    IncomingReplies(LinkParams),
+    /// The client sends through the anonymous relay. Each message has its address in `to`.
+    Relay(LinkParams),
+    /// The client receives replies to its requests at this dynamic address.
+    OutgoingReplies(Box<str>, LinkParams),
+    /// The client receives the messages of a route.
+    Outgoing(ReceiverSpec, LinkParams),
+}
+
+/// The parameters of a link on which a client receives.
+pub(super) struct ReceiverSpec {
+    pub(super) outgoing: Arc<OutgoingAddress>,
+    /// The subject filter, on a fan-out address.
+    pub(super) topics: SubjectFilter,
+    /// The lifetime of the terminus, if the link is durable.
+    lifetime: Option<Lifetime>,
+}
+
+/// How many seconds a durable link outlives its connection. `None` means forever.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Lifetime(Option<u32>);
+
+/// The permission that a link needs for as long as it is attached.
+pub(super) enum LinkAccess {
+    Send(Arc<IncomingAddress>),
+    Receive(Arc<OutgoingAddress>),
+    /// Any permission will do, because the link belongs to no single address.
+    Any,
+}
+
+impl LinkAccess {
+    pub(super) fn is_allowed(&self, permissions: &Permissions) -> bool {
+        match self {
+            Self::Send(incoming) => permissions.allows(&incoming.config.from.address, Role::Sender),
+            Self::Receive(outgoing) => may_receive(permissions, outgoing),
+            Self::Any => !permissions.is_empty(),
+        }
+    }
+}
+
+fn may_receive(permissions: &Permissions, outgoing: &OutgoingAddress) -> bool {
+    match outgoing.is_queue() {
+        true => permissions.allows_all(&outgoing.config.address, Role::Receiver),
+        false => permissions.allows(&outgoing.config.address, Role::Receiver),
+    }
+}
+
+impl AuthorizedLink {
+    pub(super) fn access(&self) -> LinkAccess {
+        match self {
+            Self::Incoming(address, _) => LinkAccess::Send(Arc::clone(address)),
+            Self::Outgoing(spec, _) => LinkAccess::Receive(Arc::clone(&spec.outgoing)),
+            Self::IncomingReplies(_) | Self::Relay(_) | Self::OutgoingReplies(..) => {
+                LinkAccess::Any
+            }
+        }
+    }
+
+    /// Returns the address and the lifetime in seconds, if the link is durable.
+    pub(super) fn durable_address(&self) -> Option<(&str, Option<u32>)> {
+        match self {
+            Self::Outgoing(spec, _) => Some((&*spec.outgoing.config.address, spec.lifetime?.0)),
+            Self::Incoming(..)
+            | Self::IncomingReplies(_)
+            | Self::Relay(_)
+            | Self::OutgoingReplies(..) => None,
+        }
+    }
+}
+
+/// Decides whether to accept an `attach`, and as which kind of link.
+pub(super) fn authorize_attach(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<AuthorizedLink, AttachRejection> {
+    if attach.name.len() > MAX_NAME {
+        return Err(AttachRejection::over_limit("link name is too long"));
+    }
+    let link = match attach.role {
+        Role::Sender => authorize_sender(shared, identity, attach)?,
+        Role::Receiver => authorize_receiver(shared, identity, attach)?,
+    };
+    // Otherwise a client without permissions could fill the buffers of relay and reply links.
+    if identity.permissions.is_empty() {
+        let (cause, condition) = (RefusedCause::NotAuthorized, Condition::UnauthorizedAccess);
+        return Err(AttachRejection::new(
+            cause,
+            condition,
+            "the client has no permissions",
+        ));
+    }
+    Ok(link)
+}
+
+fn unsupported(description: &str) -> Result<AuthorizedLink, AttachRejection> {
+    let (cause, condition) = (RefusedCause::Unsupported, Condition::NotImplemented);
+    Err(AttachRejection::new(cause, condition, description))
+}
+
+/// Authorizes a link on which the client sends.
+fn authorize_sender(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<AuthorizedLink, AttachRejection> {
+    // Even an empty `unsettled` map requests resumption.
+    let is_resuming = attach.unsettled.is_some();
+    let requested_durability = attach.target.as_ref().map_or(0, durability);
+    let target_address = attach.target.as_ref().and_then(Target::address);
+    // A durable target needs no storage: the route's address outlives every link, and a
+    // receiver that settles first has no unsettled deliveries.
+    let is_durable = requested_durability > 0
+        && shared.allows_durable_links(identity.principal().as_str())
+        && target_address.is_some_and(|address| *address != *shared.requests.address());
+    if is_resuming && !is_durable {
+        return Err(AttachRejection::no_terminus());
+    }
+    let has_request_routes = shared.outgoing.iter().any(|outgoing| outgoing.is_request());
+    let params = |target| LinkParams {
+        source: attach.source.clone().map(non_durable),
+        target: Some(target),
+        max_message_bytes: shared.config.max_encoded_bytes(),
+        credit: DEFAULT_CREDIT,
+        snd_settle_mode: attach.snd_settle_mode,
+    };
+    let address = match &attach.target {
+        Some(Target::Coordinator) => return unsupported("transactions are not supported"),
+        Some(Target::Node { dynamic: true, .. }) => {
+            return unsupported("dynamic targets are not supported");
+        }
+        // Replies may arrive here too, because many clients send everything over one
+        // anonymous link.
+        Some(Target::Node { address: None, .. })
+            if shared.config.options.amqp.anonymous_relay || has_request_routes =>
+        {
+            return Ok(AuthorizedLink::Relay(params(Target::node(None))));
+        }
+        Some(Target::Node { address, .. }) => address.as_deref(),
+        None => None,
+    };
+    let Some(address) = address else {
+        return unsupported("anonymous relay is disabled; set a target address");
+    };
+    if has_request_routes && *address == *shared.requests.address() {
+        let target = Target::node(Some(address));
+        return Ok(AuthorizedLink::IncomingReplies(params(target)));
+    }
+    let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
+    let is_allowed = identity.permissions.allows(address, attach.role);
+    let incoming = check_access(shared, address, is_allowed, found)?;
+    let mut target = Target::node(Some(address));
+    if is_durable
+        && let Target::Node {
+            durable, expiry, ..
+        } = &mut target
+    {
+        (*durable, *expiry) = (1, ExpiryPolicy::Never);
+    }
+    let params = LinkParams {
+        credit: incoming.config.from.credit.as_u32(),
+        ..params(target)
+    };
+    Ok(AuthorizedLink::Incoming(Arc::clone(incoming), params))
+}
+
+/// Authorizes a link on which the client receives.
+fn authorize_receiver(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<AuthorizedLink, AttachRejection> {
+    let is_resuming = attach.unsettled.is_some();
+    let Some(source) = &attach.source else {
+        return unsupported("a receiving link requires a source");
+    };
+    let params = |source| LinkParams {
+        source: Some(source),
+        target: attach.target.clone(),
+        max_message_bytes: 0,
+        credit: 0,
+        snd_settle_mode: SenderSettleMode::Mixed,
+    };
+    if source.dynamic {
+        if is_resuming {
+            return Err(AttachRejection::no_terminus());
+        }
+        // The address is unguessable, and is removed with the link.
+        let address: Box<str> = format!("reply/{}", random_id()).into();
+        let source = Source {
+            address: Some(address.clone()),
+            dynamic: true,
+            ..Source::default()
+        };
+        return Ok(AuthorizedLink::OutgoingReplies(address, params(source)));
+    }
+    let address = source.address.as_deref().unwrap_or_default();
+    let mut candidates = shared.outgoing.iter();
+    let found =
+        candidates.find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
+    let is_allowed = found.is_some_and(|outgoing| may_receive(&identity.permissions, outgoing));
+    let outgoing = check_access(shared, address, is_allowed, found)?;
+    let mode = if outgoing.is_queue() { "move" } else { "copy" };
+    if source
+        .distribution_mode
+        .as_deref()
+        .is_some_and(|requested| requested != mode)
+    {
+        return unsupported("this address does not support the requested distribution-mode");
+    }
+    // A queue-like address sends each message to the next free receiver, so it has no
+    // filters.
+    let (topics, filter) = match outgoing.is_queue() {
+        true => (None, Value::Null),
+        false => topic_filter(&source.filter),
+    };
+    let supports_durability =
+        shared.allows_durable_links(identity.principal().as_str()) && outgoing.supports_durable();
+    let lifetime = requested_lifetime(source).filter(|_| supports_durability);
+    if is_resuming && lifetime.is_none() {
+        return Err(AttachRejection::no_terminus());
+    }
+    let mut response = Source {
+        distribution_mode: Some(mode.into()),
+        outcomes: DeliveryState::OUTCOMES.map(Box::from).into(),
+        filter,
+        ..non_durable(source.clone())
+    };
+    if let Some(Lifetime(secs)) = lifetime {
+        // The unsettled state is durable too, and the expiry timer starts at detach.
+        response.durable = 2;
+        response.timeout_secs = secs.unwrap_or(0);
+        response.expiry = secs.map_or(ExpiryPolicy::Never, |_| ExpiryPolicy::LinkDetach);
+    }
+    let spec = ReceiverSpec {
+        outgoing: Arc::clone(outgoing),
+        topics: SubjectFilter {
+            requested: topics,
+            permissions: identity.permissions.clone(),
+        },
+        lifetime,
+    };
+    Ok(AuthorizedLink::Outgoing(spec, params(response)))
+}
+
+/// Returns `found` if the address exists and the client may use it. An unknown address and a denied
+/// one give the same error, unless `reveal_auth_errors` is set.
+fn check_access<'a, T>(
+    shared: &ListenerShared,
+    address: &str,
+    is_allowed: bool,
+    found: Option<&'a T>,
+) -> Result<&'a T, AttachRejection> {
+    let found = found.filter(|_| address.len() <= MAX_ADDRESS);
+    if let Some(found) = found.filter(|_| is_allowed) {
+        return Ok(found);
+    }
+
+    let (condition, text) = match found {
+        Some(_) if shared.config.options.amqp.reveal_auth_errors => (
+            Condition::UnauthorizedAccess,
+            "access to this address is denied",
+        ),
+        _ => (Condition::NotFound, "no such address"),
+    };
+    Err(AttachRejection::new(
+        RefusedCause::NotAuthorized,
+        condition,
+        text,
+    ))
+}
+
+/// Returns the subject pattern of a supported filter, and the filter set for the response.
+fn topic_filter(requested: &Value) -> (Option<Box<str>>, Value) {
+    let Value::Map(pairs) = requested else {
+        return (None, Value::Null);
+    };
+    let pattern = |value: &Value| match value {
+        Value::Described(described) => match &**described {
+            (Value::Ulong(TOPIC_FILTER_CODE), Value::String(text)) => Some(text.clone()),
+            (Value::Symbol(name), Value::String(text)) if **name == *TOPIC_FILTER_NAME => {
+                Some(text.clone())
+            }
+            _ => None,
+        },
+        _ => None,
+    };
+    let mut supported = pairs
+        .iter()
+        .filter_map(|pair| Some((pattern(&pair.1)?, pair)));
+    match supported.next() {
+        None => (None, Value::Null),
+        Some((pattern, pair)) => (Some(pattern), Value::Map(vec![pair.clone()])),
+    }
+}
+
+/// Returns the durability that a target requests: 0 for none, 1 for its configuration, 2 for its
+/// unsettled state too. [AMQP10 3.5.5]
+fn durability(target: &Target) -> u32 {
+    match target {
+        Target::Node {
+            durable, expiry, ..
+        } => (*durable).max((*expiry == ExpiryPolicy::Never).into()),
+        Target::Coordinator => 0,
+    }
+}
+
+/// Returns the lifetime that a source requests, or `None` if it is not durable.
+fn requested_lifetime(source: &Source) -> Option<Lifetime> {
+    match source.expiry {
+        ExpiryPolicy::Never => Some(Lifetime(None)),
+        _ if source.durable > 0 && source.timeout_secs > 0 => {
+            Some(Lifetime(Some(source.timeout_secs)))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the source without durability and filters, as the basis for the response.
+fn non_durable(source: Source) -> Source {
+    Source {
+        durable: 0,
+        expiry: ExpiryPolicy::LinkDetach,
+        timeout_secs: 0,
+        filter: Value::Null,
+        ..source
+    }
+}

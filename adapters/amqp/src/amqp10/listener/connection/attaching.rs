@@ -1,0 +1,140 @@
+//! Responds to a client's `attach`.
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tracing::{debug, info};
+use weida_bridge::Rejection;
+use weida_bridge::metrics::RefusedOp;
+
+use super::Driver;
+use super::unrouted::UnroutedLink;
+use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target, Value};
+use crate::amqp10::listener::attach::{AttachRejection, AuthorizedLink, authorize_attach};
+use crate::amqp10::listener::durable_link::RemoteUnsettled;
+use crate::amqp10::listener::pending_attach::CompletedAttach;
+use crate::amqp10::state::LinkId;
+
+impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+    pub(super) fn on_attach(&mut self, link: LinkId, attach: Box<Attach>) {
+        if self.is_stopping {
+            let error = ErrorBody::new(Condition::DetachForced, "the gateway is shutting down");
+            return self.connection.refuse(link, error);
+        }
+        let Some(identity) = &self.identity else {
+            return;
+        };
+        match authorize_attach(&self.shared, identity, &attach) {
+            Err(rejection) => self.reject_attach(link, &attach, rejection),
+            Ok(authorized) => {
+                let container_id = self.container_id.as_deref().unwrap_or_default();
+                let completed = self.attaches.acquire(
+                    (link, attach, authorized),
+                    &self.shared,
+                    (identity, container_id),
+                    self.peer_addr,
+                );
+                if let Some(completed) = completed {
+                    self.finish_attach(completed);
+                }
+            }
+        }
+    }
+
+    /// Sends the response to an `attach` whose link has been acquired or rejected.
+    pub(super) fn finish_attach(&mut self, completed: CompletedAttach) {
+        let CompletedAttach {
+            link,
+            attach,
+            authorized,
+            acquired,
+        } = completed;
+        let acquired = match acquired {
+            Ok(acquired) => acquired,
+            Err(rejection) => return self.reject_attach(link, &attach, rejection),
+        };
+        self.links.insert(link, authorized.access());
+        match authorized {
+            AuthorizedLink::Incoming(address, params) => {
+                if let Some(incoming) = &mut self.incoming {
+                    incoming.attach(link, &address);
+                }
+                // The empty `unsettled` map makes the client resend its unsettled deliveries.
+                // [AMQP10 2.6.13]
+                let unsettled = attach.unsettled.map(|_| Value::Map(Vec::new()));
+                self.connection
+                    .accept_resumed(link, params, unsettled, false);
+                if let Some(streaming) = address.streaming() {
+                    self.connection.stream_above(link, streaming.above_bytes());
+                }
+            }
+            AuthorizedLink::IncomingReplies(params) => {
+                self.unrouted.insert(link, UnroutedLink::Replies);
+                self.connection.accept(link, params);
+            }
+            AuthorizedLink::Relay(params) => {
+                self.unrouted.insert(link, UnroutedLink::Relay);
+                self.connection.accept(link, params);
+            }
+            AuthorizedLink::OutgoingReplies(address, params) => {
+                self.outgoing.attach_replies(link, address);
+                self.connection.accept(link, params);
+            }
+            AuthorizedLink::Outgoing(spec, params) => {
+                let remote = RemoteUnsettled {
+                    unsettled: attach.unsettled.as_ref(),
+                    is_incomplete: attach.incomplete_unsettled,
+                    frame_bytes: self.connection.peer_frame_bytes(),
+                };
+                let subscription = (spec.outgoing, spec.topics);
+                let unsettled = self.outgoing.attach(link, subscription, acquired, remote);
+                self.connection.accept_resumed(
+                    link,
+                    params,
+                    unsettled.map,
+                    unsettled.is_incomplete,
+                );
+            }
+        }
+        // A reload may have happened while the link was being acquired.
+        self.detach_if_denied(link);
+    }
+
+    /// Detaches the links that another connection is taking over.
+    pub(super) fn detach_stolen_links(&mut self) {
+        for (link, by) in self.attaches.takeover_requests() {
+            // Log both addresses: this is either a reconnect or someone with the same credentials.
+            info!(from = %self.peer_addr, %by, "link taken over by another connection");
+            let description = "link was taken over by another connection";
+            let error = ErrorBody::new(Condition::Stolen, description);
+            self.connection.detach(link, Some(error));
+        }
+    }
+
+    /// Refuses a link, and records that in the metrics and the admin API.
+    fn reject_attach(&mut self, link: LinkId, attach: &Attach, rejection: AttachRejection) {
+        debug!(condition = %rejection.error.condition, "link refused");
+        let (op, address) = match attach.role {
+            Role::Sender => (
+                RefusedOp::Publish,
+                attach.target.as_ref().and_then(Target::address),
+            ),
+            Role::Receiver => {
+                let source = attach.source.as_ref();
+                (
+                    RefusedOp::Subscribe,
+                    source.and_then(|source| source.address.as_deref()),
+                )
+            }
+        };
+        self.shared.metrics.count_rejection(op, rejection.cause);
+        let identity = self.identity.as_ref();
+        self.shared.cx.record_rejection(&Rejection {
+            principal: identity.map(|identity| identity.principal().to_string()),
+            client_id: self.container_id.as_deref().map(str::to_owned),
+            address: Some(self.peer_addr.to_string()),
+            name: address.map(str::to_owned),
+            response: Some(rejection.error.condition.to_string()),
+            ..Rejection::new(&self.shared.config.name, op, rejection.cause.as_str())
+        });
+        self.connection.refuse(link, rejection.error);
+    }
+}

@@ -1,0 +1,555 @@
+//! The links on which one client receives: polls their addresses in round-robin order, sends the
+//! messages and tracks their settlement.
+
+mod durable;
+mod streams;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesOrdered, StreamExt};
+use tokio::time::{Instant, timeout};
+use weida_bridge::clients::ClientLoad;
+use weida_bridge::{BoxFuture, Outcome, Refusal};
+
+use self::streams::{OutgoingStreams, StreamSteps};
+use super::durable_link::{
+    DurableLink, LocalUnsettled, ReadyTransfer, RemoteUnsettled, StoreWrite,
+};
+use super::pending_attach::AcquiredLink;
+use super::shared::ListenerShared;
+use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;
+use crate::amqp10::routes::listener::{
+    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, SubjectFilter, UnsettledDelivery,
+};
+use crate::amqp10::state::{Connection, LinkId};
+
+/// The maximum number of replies per link that wait for credit.
+const MAX_REPLIES: usize = 1024;
+
+/// The outcome of a message that is sent pre-settled.
+const PRESETTLED_OUTCOME: Outcome = Outcome::Published {
+    copies: 1,
+    dropped: 0,
+};
+
+/// The kinds of transfers that may be sent now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendMode {
+    /// None, because the output buffer is full.
+    Blocked,
+    /// Only the remainder of streamed messages, because the listener is shutting down.
+    StreamsOnly,
+    All,
+}
+
+/// The source of a link's messages.
+enum LinkFeed {
+    /// A queue-like address, where each message goes to one receiver.
+    Queue(Arc<OutgoingAddress>),
+    /// A queue-like address with a durable terminus, which stores unsettled messages.
+    Durable(Box<DurableLink>),
+    /// A fan-out address, where each message goes to all receivers whose filter matches.
+    FanOut(Arc<OutgoingAddress>, CopyReceiver),
+    /// A dynamic address for replies to the client's own requests.
+    Replies(Box<str>),
+}
+
+/// Unsettled messages by link and delivery ID.
+type InFlight = BTreeMap<(LinkId, u32), (Arc<OutgoingAddress>, UnsettledDelivery)>;
+
+/// The links on which one client receives.
+#[derive(Default)]
+pub(super) struct OutgoingLinks {
+    /// The ID by which addresses identify this connection.
+    client: u64,
+    links: BTreeMap<LinkId, OutgoingLink>,
+    /// Whether a link was attached or detached since [`Self::changed_addresses`] was called.
+    have_links_changed: bool,
+    /// The links of the dynamic reply addresses.
+    replies: HashMap<Box<str>, LinkId>,
+    /// The messages that the client has not settled.
+    in_flight: InFlight,
+    /// The bytes of messages that are in the store or being written to it. Other messages count
+    /// toward their route's buffer.
+    stored_bytes: usize,
+    /// The link that got the last message, for round-robin scheduling.
+    last: Option<LinkId>,
+    /// The byte budget for copies and replies that wait for credit.
+    budget: Arc<ByteBudget>,
+    /// The store writes in progress, in route order.
+    writes: FuturesOrdered<BoxFuture<'static, StoreWrite>>,
+    /// Detached durable links with writes in progress, and whether the client closed them.
+    detached: Vec<(Box<DurableLink>, bool)>,
+    /// The generation of the most recent durable link.
+    last_generation: u64,
+    streams: OutgoingStreams,
+}
+
+struct OutgoingLink {
+    feed: LinkFeed,
+    /// Whether the link can send a message now.
+    can_send: bool,
+    /// Whether the link may pull another message from its route.
+    can_pull: bool,
+    credit: u32,
+    replies: VecDeque<Bytes>,
+}
+
+impl OutgoingLink {
+    fn update_readiness(
+        &mut self,
+        link: LinkId,
+        connection: &Connection,
+        in_flight: &InFlight,
+        stored_bytes: usize,
+    ) {
+        // A link without stored messages is not blocked by links that have some.
+        let has_capacity = stored_bytes < MAX_BUFFERED_BYTES || !self.holds_stored(link, in_flight);
+        let credit = connection.credit(link);
+        self.credit = credit;
+        // With a closed session window, every link would buffer a whole message.
+        let has_credit = credit > 0 && connection.has_window(link);
+        (self.can_send, self.can_pull) = match &self.feed {
+            LinkFeed::Durable(durable) => (
+                has_credit && !durable.ready.is_empty(),
+                has_capacity && durable.can_accept(credit),
+            ),
+            _ => (has_capacity && has_credit, has_capacity && has_credit),
+        };
+    }
+
+    fn poll_next(
+        &mut self,
+        link: LinkId,
+        client: u64,
+        budget: &ByteBudget,
+        cx: &mut Context<'_>,
+    ) -> Poll<OutgoingWork> {
+        if !(self.can_send || self.can_pull) {
+            return Poll::Pending;
+        }
+        let source = match &mut self.feed {
+            LinkFeed::Queue(source) => source,
+            LinkFeed::Durable(_) if self.can_send => {
+                return Poll::Ready(OutgoingWork::Stored(link));
+            }
+            LinkFeed::Durable(durable) => &mut durable.address,
+            LinkFeed::FanOut(_, copies) => {
+                let copy = ready!(copies.poll_next(cx));
+                return copy.map_or(Poll::Pending, |copy| {
+                    Poll::Ready(OutgoingWork::Copied(link, copy))
+                });
+            }
+            LinkFeed::Replies(_) => {
+                let Some(message) = self.replies.pop_front() else {
+                    return Poll::Pending;
+                };
+                budget.release(message.len());
+                return Poll::Ready(OutgoingWork::Reply(link, message));
+            }
+        };
+        let delivery = ready!(source.poll_next(client, self.credit, cx));
+        Poll::Ready(OutgoingWork::Routed(link, Arc::clone(source), delivery))
+    }
+
+    fn holds_stored(&self, link: LinkId, in_flight: &InFlight) -> bool {
+        let mut unsettled = in_flight.range((link, 0)..=(link, u32::MAX));
+        matches!(&self.feed, LinkFeed::Durable(durable) if !durable.ready.is_empty())
+            || self.is_writing()
+            || unsettled.any(|(_, (_, delivery))| delivery.is_stored())
+    }
+
+    fn is_writing(&self) -> bool {
+        matches!(&self.feed, LinkFeed::Durable(durable) if durable.writing > 0)
+    }
+}
+
+/// The next unit of outgoing work.
+pub(super) enum OutgoingWork {
+    Routed(LinkId, Arc<OutgoingAddress>, UnsettledDelivery),
+    /// A durable link has a stored message to send.
+    Stored(LinkId),
+    Copied(LinkId, Arc<UnsettledDelivery>),
+    Reply(LinkId, Bytes),
+    /// Streamed messages can make progress.
+    Streams(StreamSteps),
+    /// A store write has completed.
+    Written(Box<StoreWrite>),
+}
+
+impl OutgoingLinks {
+    pub(super) fn new() -> Self {
+        // 0 is not a valid client ID.
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        Self {
+            client: NEXT.fetch_add(1, Relaxed),
+            ..Self::default()
+        }
+    }
+
+    fn insert(&mut self, link: LinkId, feed: LinkFeed) {
+        let state = OutgoingLink {
+            feed,
+            can_send: false,
+            can_pull: false,
+            credit: 0,
+            replies: VecDeque::new(),
+        };
+        self.links.insert(link, state);
+        self.have_links_changed = true;
+    }
+
+    /// Adds a link that receives replies at a dynamic address.
+    pub(super) fn attach_replies(&mut self, link: LinkId, address: Box<str>) {
+        self.replies.insert(address.clone(), link);
+        self.insert(link, LinkFeed::Replies(address));
+    }
+
+    /// Adds a link that receives from a route. Returns the local unsettled state for the response.
+    pub(super) fn attach(
+        &mut self,
+        link: LinkId,
+        (source, topics): (Arc<OutgoingAddress>, SubjectFilter),
+        acquired: AcquiredLink,
+        remote: RemoteUnsettled<'_>,
+    ) -> LocalUnsettled {
+        let copies = source.attach(self.client, topics, &self.budget);
+        let AcquiredLink {
+            attachment,
+            durable,
+        } = acquired;
+        let Some((lease, stored)) = durable else {
+            let feed = match copies {
+                None => LinkFeed::Queue(source),
+                Some(copies) => LinkFeed::FanOut(source, copies),
+            };
+            self.insert(link, feed);
+            return LocalUnsettled::default();
+        };
+        self.last_generation += 1;
+        let (client, ownership) = (self.client, (lease, attachment));
+        let settled = |delivery, disposition: &DeliveryResult| {
+            source.on_settled(delivery, disposition, client)
+        };
+        let (durable, unsettled) = DurableLink::new(
+            Arc::clone(&source),
+            ownership,
+            stored,
+            remote,
+            self.last_generation,
+            settled,
+        );
+        self.stored_bytes += durable
+            .ready
+            .iter()
+            .map(ReadyTransfer::bytes)
+            .sum::<usize>();
+        self.insert(link, LinkFeed::Durable(Box::new(durable)));
+        unsettled
+    }
+
+    /// Returns whether `link` is an outgoing link.
+    pub(super) fn contains(&self, link: LinkId) -> bool {
+        self.links.contains_key(&link)
+    }
+
+    /// Removes a link, and returns its unsettled messages to their address. A durable link retains
+    /// them, unless `is_closed` is set because the client closed it permanently.
+    pub(super) fn detach(
+        &mut self,
+        link: LinkId,
+        is_closed: bool,
+        disposition: &DeliveryResult,
+        shared: &ListenerShared,
+    ) {
+        let Some(state) = self.links.remove(&link) else {
+            return;
+        };
+        self.have_links_changed = true;
+        self.streams.detach(link);
+        let is_retained = matches!(state.feed, LinkFeed::Durable(_)) && !is_closed;
+        let keys = self.in_flight.range((link, 0)..=(link, u32::MAX));
+        let keys = Vec::from_iter(keys.map(|(key, _)| *key));
+        for key in keys {
+            let entry = self.remove_in_flight(key);
+            if let Some((source, delivery)) = entry
+                && !(is_retained && delivery.is_stored())
+            {
+                source.on_settled(delivery, disposition, self.client);
+            }
+        }
+        match state.feed {
+            LinkFeed::Queue(source) | LinkFeed::FanOut(source, ..) => source.detach(self.client),
+            LinkFeed::Durable(mut durable) => {
+                for ready in std::mem::take(&mut durable.ready) {
+                    self.stored_bytes -= ready.bytes();
+                    if let ReadyTransfer::Message(delivery, _) = ready
+                        && (is_closed || !delivery.is_stored())
+                    {
+                        let source = &durable.address;
+                        source.on_settled(*delivery, &DeliveryResult::Unsent, self.client);
+                    }
+                }
+                durable.address.detach(self.client);
+                match (durable.writing, is_closed) {
+                    (0, true) => durable.close(),
+                    (0, false) => {}
+                    _ => self.detached.push((durable, is_closed)),
+                }
+            }
+            LinkFeed::Replies(address) => {
+                self.replies.remove(&address);
+                let bytes = state.replies.iter().map(Bytes::len);
+                self.budget.release(bytes.sum());
+                let lost = state.replies.len() as u64;
+                shared.metrics.reply_undeliverable.inc_by(lost);
+            }
+        }
+    }
+
+    /// Detaches all links.
+    pub(super) fn detach_all(&mut self, disposition: &DeliveryResult, shared: &ListenerShared) {
+        let links: Vec<LinkId> = self.links.keys().copied().collect();
+        for link in links {
+            self.detach(link, false, disposition, shared);
+        }
+    }
+
+    /// Waits for the pending store writes. Call this after [`detach_all`](Self::detach_all).
+    pub(super) async fn finish(&mut self, limit: Duration) {
+        let written = async {
+            while let Some(written) = self.writes.next().await {
+                self.on_stored(written);
+            }
+        };
+        // A message that is not stored in time goes back to its source.
+        let _: Result<(), tokio::time::error::Elapsed> = timeout(limit, written).await;
+    }
+
+    /// Updates which links can send, from the connection's credit and windows.
+    pub(super) fn refresh(&mut self, connection: &Connection) {
+        self.streams.refresh(connection);
+        self.update_links(connection);
+    }
+
+    fn update_links(&mut self, connection: &Connection) {
+        for (link, state) in &mut self.links {
+            state.update_readiness(*link, connection, &self.in_flight, self.stored_bytes);
+        }
+    }
+
+    /// Queues a reply. Returns `false` if the address is unknown or its queue is full.
+    pub(super) fn reply(&mut self, address: &str, message: Bytes) -> bool {
+        let link = self.replies.get(address);
+        let state = link.and_then(|link| self.links.get_mut(link));
+        let Some(state) = state.filter(|state| state.replies.len() < MAX_REPLIES) else {
+            return false;
+        };
+        if !self.budget.try_reserve(message.len()) {
+            return false;
+        }
+        state.replies.push_back(message);
+        true
+    }
+
+    /// Polls for the next message or chunk. Returns `Pending` also if no link can send.
+    pub(super) fn poll_next(&mut self, mode: SendMode, cx: &mut Context<'_>) -> Poll<OutgoingWork> {
+        if let Poll::Ready(Some(written)) = self.writes.poll_next_unpin(cx) {
+            return Poll::Ready(OutgoingWork::Written(Box::new(written)));
+        }
+        // Poll streams first, so that new messages cannot starve them. Each advances by one chunk
+        // only.
+        if mode != SendMode::Blocked
+            && let Some(steps) = self.streams.poll(cx)
+        {
+            return Poll::Ready(OutgoingWork::Streams(steps));
+        }
+        if mode != SendMode::All {
+            return Poll::Pending;
+        }
+        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let before = self
+            .last
+            .map(|last| (Bound::Unbounded, Bound::Included(last)));
+        for range in std::iter::once((after, Bound::Unbounded)).chain(before) {
+            for (link, state) in self.links.range_mut(range) {
+                if let Poll::Ready(next) = state.poll_next(*link, self.client, &self.budget, cx) {
+                    self.last = Some(*link);
+                    return Poll::Ready(next);
+                }
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Performs one unit of work: sends a message, starts to store it, or fails it.
+    pub(super) fn send(
+        &mut self,
+        next: OutgoingWork,
+        connection: &mut Connection,
+        shared: &ListenerShared,
+    ) {
+        let now = Instant::now();
+        let link = match next {
+            OutgoingWork::Streams(steps) => return self.advance_streams(steps, connection, shared),
+            OutgoingWork::Written(written) => {
+                let link = written.link;
+                if let Some(error) = self.on_stored(*written) {
+                    connection.detach(link, Some(error));
+                }
+                link
+            }
+            OutgoingWork::Reply(link, message) => {
+                if connection.send(link, message, true).is_none() {
+                    shared.metrics.reply_undeliverable.inc();
+                }
+                link
+            }
+            OutgoingWork::Copied(link, copy) => {
+                let message = OutgoingAddress::encode(&copy, now);
+                let sent = message.and_then(|message| connection.send(link, message, true));
+                let counter = match sent {
+                    Some(_) => &shared.metrics.sent,
+                    None => &shared.metrics.copies_dropped,
+                };
+                counter.inc();
+                link
+            }
+            OutgoingWork::Stored(link) => {
+                self.send_stored(link, connection, shared);
+                link
+            }
+            OutgoingWork::Routed(link, source, delivery) => {
+                match self.links.get_mut(&link).map(|state| &mut state.feed) {
+                    // A streamed body cannot be stored.
+                    Some(LinkFeed::Durable(_)) if delivery.envelope.body.is_some() => {
+                        let reason = "a durable link cannot take a streamed body";
+                        source.fail(delivery, Outcome::Refused(Refusal::TooLarge), reason);
+                    }
+                    Some(LinkFeed::Durable(durable)) => {
+                        self.stored_bytes += delivery.bytes();
+                        self.writes.push_back(durable.write(link, delivery));
+                    }
+                    _ => self.send_routed(link, source, delivery, connection, shared, now),
+                }
+                link
+            }
+        };
+        if !connection.has_window(link) {
+            // The other links of the session must not take messages that cannot be sent.
+            self.update_links(connection);
+        } else if let Some(state) = self.links.get_mut(&link) {
+            state.update_readiness(link, connection, &self.in_flight, self.stored_bytes);
+        }
+    }
+
+    fn send_routed(
+        &mut self,
+        link: LinkId,
+        source: Arc<OutgoingAddress>,
+        mut delivery: UnsettledDelivery,
+        connection: &mut Connection,
+        shared: &ListenerShared,
+        now: Instant,
+    ) {
+        if let Some(body) = delivery.envelope.body.clone() {
+            return self.begin_stream(link, (source, delivery, &body), connection, shared);
+        }
+        let requests = (&shared.requests, shared.config.max_message_bytes());
+        let encoded = match source.is_request() {
+            true => source.encode_request(&mut delivery, requests, now),
+            false => OutgoingAddress::encode(&delivery, now),
+        };
+        let Some(message) = encoded else {
+            return source.finish(delivery, Outcome::Expired);
+        };
+        if !connection.fits(link, message.len()) {
+            return source.reject_too_large(delivery, message.len());
+        }
+        let Some(id) = connection.send(link, message, source.is_presettled()) else {
+            return source.on_settled(delivery, &DeliveryResult::Unsent, self.client);
+        };
+        shared.metrics.sent.inc();
+        if source.is_presettled() {
+            return source.finish(delivery, PRESETTLED_OUTCOME);
+        }
+        self.stored_bytes += delivery.stored_bytes();
+        self.in_flight.insert((link, id), (source, delivery));
+    }
+
+    /// Handles the client's disposition of a delivery.
+    pub(super) fn on_settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
+        self.streams.on_settled(link, id, disposition);
+        if let Some((source, delivery)) = self.remove_in_flight((link, id)) {
+            source.on_settled(delivery, disposition, self.client);
+        }
+    }
+
+    fn remove_in_flight(
+        &mut self,
+        key: (LinkId, u32),
+    ) -> Option<(Arc<OutgoingAddress>, UnsettledDelivery)> {
+        let entry = self.in_flight.remove(&key)?;
+        self.stored_bytes -= entry.1.stored_bytes();
+        Some(entry)
+    }
+
+    /// Returns the number of messages that wait for an outcome or a store write. Stored messages
+    /// are not counted, because they survive a shutdown.
+    pub(super) fn unsettled(&self) -> usize {
+        self.unstored().count() + self.writes.len() + self.streams.len()
+    }
+
+    /// Returns the unsettled messages that their route still holds.
+    fn unstored(&self) -> impl Iterator<Item = &UnsettledDelivery> {
+        let deliveries = self.in_flight.values().map(|(_, delivery)| delivery);
+        deliveries.filter(|delivery| !delivery.is_stored())
+    }
+
+    /// Returns the load for the admin API. Messages queue at their address, not per client.
+    pub(super) fn load(&self) -> ClientLoad {
+        let unsettled = self.unsettled();
+        let unstored_bytes: usize = self.unstored().map(UnsettledDelivery::bytes).sum();
+        ClientLoad {
+            filters: self.links.len(),
+            in_flight: unsettled,
+            queued: unsettled,
+            queued_bytes: self.stored_bytes + unstored_bytes,
+        }
+    }
+
+    /// Returns the source address of each link, if the links have changed since the last call.
+    pub(super) fn changed_addresses(&mut self) -> Option<Vec<String>> {
+        let address = |link: &OutgoingLink| match &link.feed {
+            LinkFeed::Queue(source) | LinkFeed::FanOut(source, _) => {
+                source.config.address.to_string()
+            }
+            LinkFeed::Durable(durable) => durable.address.config.address.to_string(),
+            LinkFeed::Replies(address) => address.to_string(),
+        };
+        let has_changed = std::mem::take(&mut self.have_links_changed);
+        has_changed.then(|| self.links.values().map(address).collect())
+    }
+
+    /// Returns whether a link has a drain request to complete. Pending writes are sent first.
+    pub(super) fn has_drain_request(&self, connection: &Connection) -> bool {
+        let mut links = self.links.iter();
+        links.any(|(link, state)| !state.is_writing() && connection.drain_requested(*link))
+    }
+
+    /// Completes the drain requests of links without pending writes.
+    pub(super) fn drain(&mut self, connection: &mut Connection) {
+        for (link, state) in &self.links {
+            if !state.is_writing() && connection.drain_requested(*link) {
+                connection.complete_drain(*link);
+            }
+        }
+        self.refresh(connection);
+    }
+}

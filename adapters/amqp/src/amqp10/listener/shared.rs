@@ -1,0 +1,102 @@
+//! The state that all connections of a listener share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weida_bridge::acl::AclRule;
+use weida_bridge::auth::{Admission, Identity};
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{ComponentContext, Rejection};
+
+use super::sessions::SessionLimiter;
+use crate::amqp10::Permissions;
+use crate::amqp10::codec::Role;
+use crate::amqp10::config::listener::{ListenerSettings, strip_slash};
+use crate::amqp10::metrics::ListenerMetrics;
+use crate::amqp10::routes::listener::{IncomingAddress, OutgoingAddress, PendingRequests};
+use crate::amqp10::termini::{Attachments, TerminusRegistry};
+
+/// The principal of an unauthenticated client.
+const ANONYMOUS: &str = "anonymous";
+
+/// The state that all connections of a listener share.
+#[derive(Debug)]
+pub(crate) struct ListenerShared {
+    pub(crate) config: ListenerSettings,
+    pub(crate) metrics: Arc<ListenerMetrics>,
+    pub(crate) cx: ComponentContext,
+    pub(crate) acl: watch::Sender<Vec<AclRule>>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) sessions: SessionLimiter,
+    pub(crate) incoming: Vec<Arc<IncomingAddress>>,
+    pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
+    /// The requests that wait for a reply from a client.
+    pub(crate) requests: Arc<PendingRequests>,
+    /// The attached links of all connections.
+    pub(crate) attachments: Arc<Attachments>,
+    /// The durable links, if the listener supports them.
+    pub(crate) termini: Option<Arc<TerminusRegistry>>,
+}
+
+impl ListenerShared {
+    /// Records a rejected connection in the metrics and the admin API.
+    pub(super) fn reject_connection(
+        &self,
+        peer_addr: SocketAddr,
+        cause: RefusedCause,
+        user: Option<String>,
+    ) {
+        self.metrics.count_rejection(RefusedOp::Connect, cause);
+        self.cx.record_rejection(&Rejection {
+            user,
+            address: Some(peer_addr.to_string()),
+            ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
+        });
+    }
+
+    /// Returns the incoming address with this name, and its index.
+    pub(super) fn find_incoming(&self, name: &str) -> Option<(usize, &Arc<IncomingAddress>)> {
+        let mut addresses = self.incoming.iter().enumerate();
+        addresses
+            .find(|(_, address)| strip_slash(&address.config.from.address) == strip_slash(name))
+    }
+
+    /// Returns whether `principal` identifies a client well enough to own links across connections.
+    pub(crate) fn can_own_links(&self, principal: &str) -> bool {
+        principal != ANONYMOUS || self.config.options.anonymous_sessions
+    }
+
+    /// Returns whether a stored principal could still connect and receive from `address`.
+    pub(crate) fn may_read(&self, principal: &str, address: &str) -> bool {
+        let identity = match principal.strip_prefix("user:") {
+            Some(user) => {
+                let common = &self.config.common;
+                if !self
+                    .cx
+                    .security()
+                    .may_exist(common.tenant.as_deref(), &common.auth, user)
+                {
+                    return false;
+                }
+                Identity::user(user)
+            }
+            None if principal == ANONYMOUS => Identity::anonymous(),
+            // An ACL rule may match a certificate by its subject, which is not stored.
+            None => return true,
+        };
+        self.permissions(&identity)
+            .allows_all(address, Role::Receiver)
+    }
+
+    /// Adds up the ACL rules that match a client.
+    pub(crate) fn permissions(&self, identity: &Identity) -> Permissions {
+        let tenant = self.config.common.tenant.as_deref();
+        Permissions::resolve(&self.acl.borrow(), &self.config.name, tenant, identity)
+    }
+
+    /// Returns whether `principal` may have durable links.
+    pub(crate) fn allows_durable_links(&self, principal: &str) -> bool {
+        self.termini.is_some() && self.can_own_links(principal)
+    }
+}

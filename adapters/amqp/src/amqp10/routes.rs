@@ -1,0 +1,12 @@
+//! Connects AMQP 1.0 links to routes.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `listener` | the source or the sink behind each address of a listener |
+//! | `client` | the source and the sink of a route at a broker |
+//! | `intake`, `mapping` | convert between messages and envelopes |
+
+pub(crate) mod client;
+pub(crate) mod intake;
+pub(crate) mod listener;
+pub(crate) mod mapping;

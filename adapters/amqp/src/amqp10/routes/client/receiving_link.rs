@@ -1,0 +1,390 @@
+//! The messages of one receiving link, from their transfer to their outcome.
+//!
+//! ```text
+//!               route suspended              nothing left at the sink
+//!   Consuming ──────────────────> Recalling ──────────────────────────> Suspended
+//!       ^                             │                                     │
+//!       └─────── route resumed ───────┴─────────────────────────────────────┘
+//! ```
+//!
+//! A recall takes back the messages that have not reached the sink. They are released together and
+//! in order, after those at the sink have finished. Another consumer can then continue without
+//! overtaking them. The link also recalls messages whose locks would expire before their turn.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
+
+use super::ServeEnd;
+use super::prefetch::{MessageLock, Prefetch};
+use super::replies::ReplySender;
+use super::source::NodeReader;
+use super::streams::StreamKind;
+use crate::amqp10::client::{BrokerConnection, ClientError};
+use crate::amqp10::codec::DeliveryState;
+use crate::amqp10::routes::intake::decode;
+use crate::amqp10::routes::mapping::{ReplyTo, disposition, rejected};
+use crate::amqp10::state::{Delivery, Event, LinkId};
+use crate::metrics::{add, gauge_value};
+use crate::stream::{StreamPosition, Verdict};
+
+/// Bytes of unsettled messages above which the session window is not extended.
+const MAX_UNSETTLED_BYTES: usize = 8 << 20;
+/// The timeout for delivering a reply if the route has no timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReceiveState {
+    Consuming,
+    /// Credit is withdrawn, and messages at the sink are finishing.
+    Recalling,
+    /// Credit is withdrawn, and every message has been returned.
+    Suspended,
+}
+
+/// A delivery that the broker still holds for this link.
+struct UnsettledEntry {
+    /// The delivery, without its message.
+    delivery: Delivery,
+    bytes: usize,
+    lock: Option<MessageLock>,
+}
+
+/// One receiving link with its messages.
+pub(super) struct ReceivingLink<'a> {
+    reader: &'a NodeReader,
+    source: SourceHandle,
+    link: LinkId,
+    position: &'a mut StreamPosition,
+    /// The kind of stream that the address may be. If set, a suspended route detaches the link,
+    /// because an idle one would remain the single active consumer of a RabbitMQ queue. Any other
+    /// address may be a subscription that ends with its link.
+    stream: Option<StreamKind>,
+    state: ReceiveState,
+    prefetch: Prefetch,
+    /// Whether the link is recalling its messages because their locks would expire.
+    is_overdue: bool,
+    unsettled: BTreeMap<AckTag, UnsettledEntry>,
+    unsettled_bytes: usize,
+    /// Messages to release when the recall is complete.
+    recalled: Vec<AckTag>,
+    /// Requests in the route, with the address for their reply.
+    requests: BTreeMap<AckTag, ReplyTo>,
+    replies: ReplySender,
+    next_tag: AckTag,
+}
+
+impl<'a> ReceivingLink<'a> {
+    pub(super) fn new(
+        reader: &'a NodeReader,
+        link: LinkId,
+        position: &'a mut StreamPosition,
+    ) -> Self {
+        Self {
+            source: reader.source.fork(),
+            link,
+            position,
+            stream: reader
+                .stream
+                .filter(|kind| *kind == StreamKind::EventHub || !reader.config.route.is_request),
+            state: ReceiveState::Consuming,
+            prefetch: Prefetch::new(reader.config.from.credit.as_u32(), reader.stream.is_none()),
+            is_overdue: false,
+            unsettled: BTreeMap::new(),
+            unsettled_bytes: 0,
+            recalled: Vec::new(),
+            requests: BTreeMap::new(),
+            replies: ReplySender::new(&reader.link_name),
+            next_tag: 0,
+            reader,
+        }
+    }
+
+    /// Receives until the link ends. After `stop`, messages at the sink have `drain` to finish.
+    ///
+    /// Returns `None` if it detached the link because the route is suspended, or to read a stream
+    /// from another offset.
+    pub(super) async fn run(
+        &mut self,
+        connection: &mut BrokerConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<Option<ServeEnd>, ClientError> {
+        let mut drain_deadline = None;
+        let mut acks = Vec::new();
+        self.apply_window(connection);
+        loop {
+            let now = Instant::now();
+            for ack in acks.drain(..) {
+                self.on_ack(&ack, connection, now);
+            }
+            if self.lock_deadline().is_some_and(|deadline| deadline <= now) {
+                self.is_overdue |= self.prefetch.on_overdue(self.unsettled.len());
+                self.apply_window(connection);
+            }
+            self.update_state(drain_deadline.is_some(), connection);
+            while let Some(event) = connection.receive()? {
+                match event {
+                    Event::Delivered(link, delivery) if link == self.link => {
+                        if self.halts_at(&delivery) {
+                            return Ok(Some(ServeEnd::Halted));
+                        }
+                        if self.on_delivery(delivery, connection, now) == Verdict::Restart {
+                            connection.machine().detach(self.link, None);
+                            return Ok(None);
+                        }
+                    }
+                    Event::Detached(link) if link == self.link => {
+                        return Err(connection.take_detach_error());
+                    }
+                    event => self.replies.on_event(&event, connection),
+                }
+            }
+            self.send_replies(connection, now);
+            connection
+                .machine()
+                .set_full(self.unsettled_bytes >= MAX_UNSETTLED_BYTES);
+            let is_idle = self.state == ReceiveState::Suspended
+                && self.source.outstanding() == 0
+                && self.replies.len() == 0;
+            if drain_deadline.is_some_and(|until| is_idle || until <= now) {
+                debug!(unsettled = self.unsettled.len(), "source drained");
+                return Ok(Some(ServeEnd::Stopped));
+            }
+            let is_consuming = self.state == ReceiveState::Consuming;
+            if is_idle && self.stream.is_some() || is_consuming && self.position.check_time(now) {
+                connection.machine().detach(self.link, None);
+                return Ok(None);
+            }
+            let deadline = self
+                .replies
+                .next_deadline()
+                .into_iter()
+                .chain(drain_deadline)
+                .chain(self.lock_deadline())
+                .chain(self.position.deadline().filter(|_| is_consuming))
+                .min();
+            tokio::select! {
+                biased;
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + drain);
+                }
+                () = self.source.acks(&mut acks) => {}
+                progress = connection.poll_io() => progress?,
+                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
+            }
+            self.accept_admitted(connection);
+        }
+    }
+
+    fn apply_window(&self, connection: &mut BrokerConnection) {
+        let window = self.prefetch.window();
+        connection.machine().set_credit_window(self.link, window);
+    }
+
+    /// Returns when the oldest message has used up most of its lock.
+    fn lock_deadline(&self) -> Option<Instant> {
+        self.prefetch
+            .deadline(self.unsettled.values().next()?.lock?)
+    }
+
+    /// Withdraws or restores credit, and releases recalled messages.
+    fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection) {
+        // Only a new link reads the released messages of a stream again.
+        let must_reattach = self.state != ReceiveState::Consuming
+            && self.position.is_known()
+            && self.stream.is_some();
+        self.is_overdue &= self.source.outstanding() > 0;
+        let should_consume =
+            !is_stopping && !self.source.is_suspended() && !must_reattach && !self.is_overdue;
+        let next = match self.state {
+            _ if should_consume => ReceiveState::Consuming,
+            ReceiveState::Consuming | ReceiveState::Recalling if self.source.outstanding() > 0 => {
+                ReceiveState::Recalling
+            }
+            ReceiveState::Consuming | ReceiveState::Recalling | ReceiveState::Suspended => {
+                ReceiveState::Suspended
+            }
+        };
+        let previous = std::mem::replace(&mut self.state, next);
+        if previous == ReceiveState::Consuming && next != ReceiveState::Consuming {
+            connection.machine().withdraw_credit(self.link);
+            self.source.recall();
+        }
+        if next != ReceiveState::Recalling {
+            let mut recalled = std::mem::take(&mut self.recalled);
+            recalled.sort_unstable();
+            for tag in recalled {
+                self.settle(tag, DeliveryState::Released, connection);
+            }
+        }
+        if previous != ReceiveState::Consuming && next == ReceiveState::Consuming {
+            connection.machine().restore_credit(self.link);
+        }
+    }
+
+    /// Returns whether the route has to halt because a message is too large, and reports it.
+    fn halts_at(&self, delivery: &Delivery) -> bool {
+        let reader = self.reader;
+        let Some(bytes) = delivery
+            .discarded_bytes
+            .filter(|_| reader.config.stops_at_oversize)
+        else {
+            return false;
+        };
+        let (route, address) = (&reader.config.route.id, &reader.config.address);
+        let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
+        warn!(%route, reason, "message is undeliverable");
+        reader.metrics.set_problem(route, Some(&reason));
+        reader.set_state(ConnectionState::Failed(reason.into()));
+        true
+    }
+
+    /// Hands a message to the route, unless it only shows the position in a stream.
+    fn on_delivery(
+        &mut self,
+        mut delivery: Delivery,
+        connection: &mut BrokerConnection,
+        now: Instant,
+    ) -> Verdict {
+        let reader = self.reader;
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        // Event Hubs may send an event settled, but keeps it for the next link all the same.
+        let is_event = self.stream == Some(StreamKind::EventHub) && !reader.is_at_most_once();
+        // The transfer was in flight when the credit was withdrawn.
+        let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
+        let mut lock = None;
+        if !is_returned {
+            let message = decode(&delivery);
+            let in_stream = self.stream.zip(message.as_ref().ok());
+            let located = in_stream.and_then(|(kind, message)| kind.locate(message));
+            let verdict = self.position.on_delivery(tag, located, now);
+            if verdict != Verdict::Forward {
+                // Not `accepted`: a message that was moved to another queue can have an offset too.
+                connection
+                    .machine()
+                    .settle(self.link, &delivery, DeliveryState::Released);
+                return verdict;
+            }
+            if let (Ok(message), None) = (&message, reader.stream) {
+                lock = MessageLock::of(message, self.unsettled.len(), now);
+                lock = lock.filter(|_| !delivery.settled);
+                if self.prefetch.on_delivery(lock.is_some()) {
+                    self.apply_window(connection);
+                }
+            }
+            let intake = reader.intake();
+            let mut converted = intake.read((&delivery, message), now);
+            if is_event {
+                (converted.0.at_most_once, converted.0.redeliverable) = (false, true);
+            }
+            let reply_to = intake.push(&mut self.source, tag, converted, |_| {});
+            self.requests
+                .extend(reply_to.map(|reply_to| (tag, reply_to)));
+        }
+        let bytes = std::mem::take(&mut delivery.message).len();
+        self.unsettled_bytes += bytes;
+        self.unsettled.insert(
+            tag,
+            UnsettledEntry {
+                delivery,
+                bytes,
+                lock,
+            },
+        );
+        reader.metrics.prefetch_used.inc();
+        match self.state {
+            ReceiveState::Recalling if is_returned => self.recalled.push(tag),
+            ReceiveState::Suspended if is_returned => {
+                self.settle(tag, DeliveryState::Released, connection)
+            }
+            ReceiveState::Consuming | ReceiveState::Recalling | ReceiveState::Suspended => {}
+        }
+        Verdict::Forward
+    }
+
+    fn on_ack(&mut self, ack: &Ack, connection: &mut BrokerConnection, now: Instant) {
+        let reply_to = self.requests.remove(&ack.tag);
+        if ack.action == AckAction::Requeue {
+            return self.recalled.push(ack.tag);
+        }
+        let Some(reply_to) = reply_to else {
+            return self.settle(ack.tag, disposition(ack), connection);
+        };
+        let until = now + self.reader.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
+        let reply = reply_to.encode(&ack.outcome);
+        self.replies.push(ack.tag, reply_to.address, reply, until);
+    }
+
+    /// Accepts the messages of an at-most-once route as soon as the route has admitted them.
+    fn accept_admitted(&mut self, connection: &mut BrokerConnection) {
+        if !self.reader.is_at_most_once() || self.state != ReceiveState::Consuming {
+            return;
+        }
+        // Limit the number of pending replies, which grows if requesters do not receive them.
+        let credit = self.reader.config.from.credit.get();
+        while self.unsettled.len() > self.source.backlog()
+            && self.requests.len() + self.replies.len() < credit + self.unsettled.len()
+            && let Some(tag) = self.unsettled.keys().next().copied()
+        {
+            self.settle(tag, DeliveryState::Accepted, connection);
+        }
+    }
+
+    fn send_replies(&mut self, connection: &mut BrokerConnection, now: Instant) {
+        self.replies.check_time(now);
+        self.replies.advance(connection);
+        while let Some((tag, is_delivered)) = self.replies.next_finished() {
+            add(&self.reader.metrics.reply_undeliverable, !is_delivered);
+            // A requester that is gone is no reason to repeat its request.
+            self.settle(tag, DeliveryState::Accepted, connection);
+        }
+    }
+
+    fn settle(&mut self, tag: AckTag, mut state: DeliveryState, connection: &mut BrokerConnection) {
+        let Some(UnsettledEntry {
+            delivery,
+            bytes,
+            lock,
+        }) = self.unsettled.remove(&tag)
+        else {
+            return;
+        };
+        self.unsettled_bytes -= bytes;
+        if state != DeliveryState::Released {
+            self.position.on_finished(tag);
+            if let Some(lock) = lock {
+                let unsettled = self.unsettled.len();
+                self.is_overdue |= self.prefetch.on_finished(lock, unsettled, Instant::now());
+                // Settling grants credit, which must be within the new window.
+                self.apply_window(connection);
+            }
+        }
+        // Our dead letter has no payload, so the broker's own dead-lettering must still apply.
+        if state == DeliveryState::Accepted && delivery.discarded_bytes.is_some() {
+            state = rejected(DropCause::TooLarge);
+        }
+        let metrics = &self.reader.metrics;
+        metrics.prefetch_used.dec();
+        add(&metrics.nacked, state != DeliveryState::Accepted);
+        connection.machine().settle(self.link, &delivery, state);
+    }
+}
+
+impl Drop for ReceivingLink<'_> {
+    /// The broker redelivers what is still unsettled.
+    fn drop(&mut self) {
+        self.source.reset();
+        let unsettled = self.unsettled.len();
+        self.reader
+            .metrics
+            .prefetch_used
+            .dec_by(gauge_value(unsettled));
+        self.reader.metrics.settle_stale.inc_by(unsettled as u64);
+    }
+}

@@ -1,0 +1,598 @@
+//! The sink for an address at an AMQP 1.0 broker.
+//!
+//! The writer receives as many messages as the link has credit for, sends each once, and reports
+//! the broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead
+//! connection.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use weida_bridge::{
+    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Outcome,
+    Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
+};
+
+use super::outcomes::{EndCause, denied_topic, not_accepted};
+use super::reserved::check_destination;
+use super::{ServeEnd, link_ended};
+use crate::amqp10::client::{BrokerConnection, ClientError};
+use crate::amqp10::codec::{
+    Attach, DeliveryState, ExpiryPolicy, Message, Role, SenderSettleMode, Source, Target, Value,
+};
+use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
+use crate::amqp10::routes::listener::PendingRequests;
+use crate::amqp10::routes::mapping::{
+    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+};
+use crate::amqp10::state::{Event, LinkId};
+use crate::headers::{DURABLE, PERSISTENT, is_from_amqp};
+use crate::metrics::{BrokerMetrics, add, gauge_value};
+
+/// Maximum number of messages taken from the route at once.
+const BATCH: usize = 64;
+/// How long the broker may grant no credit and settle nothing before it counts as unavailable.
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+/// Link credit for replies.
+const REPLY_CREDIT: u32 = 256;
+/// Makes RabbitMQ create a reply address without a queue. Other brokers ignore it.
+const VOLATILE: &str = "rabbitmq:volatile-queue";
+/// How long a denied subject is rejected locally before the broker is asked again.
+const DENIED_FOR: Duration = Duration::from_secs(10);
+/// Maximum number of denied subjects that are remembered.
+const MAX_DENIED: usize = 1024;
+/// How many messages are sent one at a time after a message may have ended the link. This
+/// identifies the message, and keeps further ones from duplicating those sent before them.
+const SERIAL_MESSAGES: usize = 256;
+
+/// The sink of one route. It outlives its connections.
+pub(crate) struct NodeWriter {
+    config: NodeSink,
+    sink: SinkHandle,
+    metrics: Arc<BrokerMetrics>,
+    /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
+    /// the same name.
+    link_name: Box<str>,
+    /// Subjects that the broker denied by ending a session, with the entry's expiry and the reason.
+    denied: HashMap<String, (Instant, String)>,
+    /// The number of outcomes that remain until pipelining resumes.
+    serial_remaining: usize,
+}
+
+/// The writer's state on one connection.
+struct SendingLink<'a> {
+    writer: &'a mut NodeWriter,
+    link: LinkId,
+    is_rabbitmq: bool,
+    /// The requests that wait for a reply.
+    replies: Option<PendingRequests>,
+    /// Taken from the route; waiting for the session window or the socket.
+    unsent: VecDeque<Delivery>,
+    /// Sent and unsettled, by AMQP delivery ID.
+    in_flight: BTreeMap<u32, InFlight>,
+    /// Outcomes to report in the next batch.
+    completed: Vec<(DeliveryId, Outcome)>,
+    /// The time since which the broker has granted no credit and settled nothing.
+    starved_since: Option<Instant>,
+    is_blocked: bool,
+}
+
+struct InFlight {
+    delivery: Delivery,
+    subject: String,
+    is_durable: bool,
+    /// The correlation ID of a request.
+    correlation: Option<Box<str>>,
+}
+
+impl NodeWriter {
+    pub(crate) fn new(
+        mut config: NodeSink,
+        container_id: &str,
+        cx: &ComponentContext,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<Self, RouteTableError> {
+        allow_long_subjects(&mut config.route);
+        let id = &config.route.id;
+        Ok(Self {
+            sink: cx.sink(id)?,
+            metrics: Arc::clone(metrics),
+            link_name: format!("{container_id}.{id}.sender").into(),
+            denied: HashMap::new(),
+            serial_remaining: 0,
+            config,
+        })
+    }
+
+    pub(crate) fn set_state(&self, state: ConnectionState) {
+        self.sink.set_state(state);
+    }
+
+    /// Sends on this connection until it ends. After `stop`, waits up to `drain` for outcomes.
+    pub(crate) async fn serve(
+        &mut self,
+        connection: &mut BrokerConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<ServeEnd, ClientError> {
+        if let Some(queue) = &self.config.to.queue {
+            self.config.address = connection.queue_address(queue);
+        }
+        let result = match stop.run_until_cancelled(self.attach(connection)).await {
+            None => Ok(ServeEnd::Stopped),
+            Some(Err(error)) => Err(error),
+            Some(Ok(mut sending)) => {
+                let result = sending.run(connection, stop, drain).await;
+                sending.end(result)
+            }
+        };
+        let link = (&self.config.route.id, &*self.config.address);
+        link_ended(result, link, &self.metrics, |state| self.set_state(state))
+    }
+
+    async fn attach(
+        &mut self,
+        connection: &mut BrokerConnection,
+    ) -> Result<SendingLink<'_>, ClientError> {
+        let (route, address) = (&self.config.route, &*self.config.address);
+        let replies = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
+            ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
+            ReplyVia::Dynamic | ReplyVia::None => None,
+        };
+        // Without a target address, each message names its own in `to`.
+        let target = Some(address).filter(|address| !address.contains(SUBJECT));
+        let attach = Attach {
+            source: Some(Source {
+                address: Some(route.id.as_str().into()),
+                ..Source::default()
+            }),
+            target: Some(Target::node(target)),
+            ..Attach::new(&self.link_name, 0, Role::Sender)
+        };
+        let (link, _) = connection
+            .attach(attach, self.config.to.queue.is_some())
+            .await?;
+        self.metrics.set_problem(&route.id, None);
+        self.sink.set_state(ConnectionState::Connected);
+        info!(route = %route.id, address, "destination ready");
+        Ok(SendingLink {
+            writer: self,
+            link,
+            is_rabbitmq: connection.is_rabbitmq(),
+            replies,
+            unsent: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            completed: Vec::new(),
+            starved_since: None,
+            is_blocked: false,
+        })
+    }
+
+    /// Attaches to a reply address that the broker creates for the lifetime of the link.
+    async fn attach_replies(
+        &self,
+        connection: &mut BrokerConnection,
+    ) -> Result<PendingRequests, ClientError> {
+        let attach = Attach {
+            snd_settle_mode: SenderSettleMode::Settled,
+            source: Some(Source {
+                dynamic: true,
+                expiry: ExpiryPolicy::LinkDetach,
+                capabilities: vec![VOLATILE.into()],
+                ..Source::default()
+            }),
+            target: Some(Target::node(None)),
+            ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
+        };
+        let (link, attach) = connection.attach(attach, false).await?;
+        connection.machine().set_credit_window(link, REPLY_CREDIT);
+        connection.raise_discard_threshold(link, self.config.route.max_message_bytes);
+        // Some brokers accept the link without creating an address.
+        let address = attach.source.and_then(|source| source.address);
+        Ok(PendingRequests::with_address(
+            address.ok_or(ClientError::Detached(None))?,
+        ))
+    }
+
+    /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
+    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, (Outcome, String)> {
+        let route = &self.config.route;
+        let (size, limit) = (envelope.payload.len(), route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        // A subject is normally only a message property, so no names are reserved here. If the
+        // address uses it as the name of a queue or exchange, `check_destination` rejects the
+        // reserved ones.
+        let subject = route
+            .destination_name(envelope, &ReservedNames::NONE)
+            .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+        let literal_prefix = || route.literal_prefix(envelope);
+        check_destination(&self.config.address, &subject, literal_prefix).map_err(|error| {
+            (
+                Outcome::Dropped(route.reject_reserved(&error)),
+                error.to_string(),
+            )
+        })?;
+        match self.denied.get(&subject) {
+            Some((until, reason)) if now < *until => {
+                Err((Outcome::Dropped(DropCause::NotAuthorized), reason.clone()))
+            }
+            _ => Ok(subject),
+        }
+    }
+
+    fn reason(&self, subject: &str, detail: impl std::fmt::Display) -> String {
+        let address = address_of(&self.config.address, subject);
+        format!("address {address:?}: {detail}")
+    }
+}
+
+impl SendingLink<'_> {
+    async fn run(
+        &mut self,
+        connection: &mut BrokerConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<ServeEnd, ClientError> {
+        let mut drain_deadline = None;
+        let mut batch = Vec::new();
+        loop {
+            while let Some(event) = connection.receive()? {
+                self.on_event(event, connection)?;
+            }
+            let now = Instant::now();
+            while self.credit(connection).min(self.batch_size()) > 0
+                && let Some(delivery) = self.unsent.pop_front()
+            {
+                self.send(delivery, connection, now);
+            }
+            if !self.completed.is_empty() {
+                self.writer.sink.complete(self.completed.drain(..));
+            }
+            if let Some(until) = drain_deadline
+                && (until <= now || self.is_idle())
+            {
+                debug!(unsettled = self.in_flight.len(), "destination drained");
+                return Ok(ServeEnd::Stopped);
+            }
+            let credit = self.credit(connection);
+            let limit = credit.min(self.batch_size());
+            let blocked_at = self.check_blocked(credit == 0, now);
+            let deadline = blocked_at.into_iter().chain(drain_deadline).min();
+            let can_take = limit > 0 && drain_deadline.is_none();
+            let sink = &mut self.writer.sink;
+            tokio::select! {
+                biased;
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + drain);
+                }
+                received = sink.recv_many(&mut batch, limit), if can_take => {
+                    self.unsent.extend(batch.drain(..));
+                    if received.is_none() {
+                        drain_deadline = Some(Instant::now() + drain);
+                    }
+                }
+                progress = connection.poll_io() => progress?,
+                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns how many messages the link and the socket can accept now.
+    fn credit(&self, connection: &mut BrokerConnection) -> usize {
+        match connection.has_output_capacity() && connection.machine().has_window(self.link) {
+            true => connection.machine().credit(self.link) as usize,
+            false => 0,
+        }
+    }
+
+    /// Returns the most messages to take from the route at once. While messages are sent one at a
+    /// time, this is 1, or 0 while a message is in flight.
+    fn batch_size(&self) -> usize {
+        match self.writer.serial_remaining {
+            0 => BATCH,
+            _ => usize::from(self.in_flight.is_empty()),
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.unsent.is_empty()
+            && self.in_flight.is_empty()
+            && self.replies.as_ref().is_none_or(PendingRequests::is_empty)
+    }
+
+    /// Reports the sink as unavailable once the broker has granted no credit for `BLOCKED_AFTER`.
+    /// Returns when to check again.
+    fn check_blocked(&mut self, is_starved: bool, now: Instant) -> Option<Instant> {
+        self.starved_since = is_starved.then(|| self.starved_since.unwrap_or(now));
+        let blocked_at = self.starved_since.map(|since| since + BLOCKED_AFTER);
+        let is_blocked = blocked_at.is_some_and(|deadline| deadline <= now);
+        if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
+            let address = &self.writer.config.address;
+            let reason = format!("address {address:?}: the broker is not granting link credit");
+            self.writer.metrics.set_blocked(is_blocked, now);
+            self.writer.set_state(match is_blocked {
+                true => ConnectionState::Reconnecting(reason.into()),
+                false => ConnectionState::Connected,
+            });
+        }
+        blocked_at.filter(|_| !is_blocked)
+    }
+
+    fn on_event(
+        &mut self,
+        event: Event,
+        connection: &mut BrokerConnection,
+    ) -> Result<(), ClientError> {
+        match event {
+            Event::Settled(link, id, state) if link == self.link => {
+                if let Some(sent) = self.in_flight.remove(&id) {
+                    self.writer.metrics.status.in_flight().dec();
+                    self.writer.serial_remaining = self.writer.serial_remaining.saturating_sub(1);
+                    self.starved_since = None;
+                    self.on_settled(sent, state.as_ref());
+                }
+            }
+            Event::Delivered(link, delivery) => {
+                connection
+                    .machine()
+                    .settle(link, &delivery, DeliveryState::Accepted);
+                let reply = Message::decode(&delivery.message).ok();
+                let reply = reply.zip(self.replies.as_ref());
+                if !reply.is_some_and(|(reply, requests)| requests.complete(reply)) {
+                    self.writer.metrics.reply_orphan.inc();
+                }
+            }
+            Event::Detached(_) => return Err(connection.take_detach_error()),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, delivery: Delivery, connection: &mut BrokerConnection, now: Instant) {
+        let writer = &*self.writer;
+        let (config, envelope) = (&writer.config, &*delivery.envelope);
+        if config.route.is_request && !writer.sink.is_pending(delivery.id) {
+            return;
+        }
+        if envelope.is_expired(now) {
+            return self.completed.push((delivery.id, Outcome::Expired));
+        }
+        let subject = match writer.subject(envelope, now) {
+            Ok(subject) => subject,
+            Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
+        };
+        let mut message = from_envelope(envelope, &subject, 0, now);
+        let headers = &envelope.headers;
+        let is_transient = [DURABLE, PERSISTENT]
+            .iter()
+            .any(|name| headers.get(name) == Some("0"));
+        message.header.durable |= config.to.durable && (!is_transient || config.to.is_durable());
+        if config.address.contains(SUBJECT) {
+            message.properties.to = Some(address_of(&config.address, &subject).into());
+        }
+        if message.properties.message_id == Value::Null && !is_from_amqp(headers) {
+            // The same for every attempt, so that a consumer can recognize a duplicate.
+            message.properties.message_id = Value::String(envelope.id.to_string().into());
+        }
+        let requests = self.replies.as_ref();
+        let correlation = requests.map(|requests| requests.set_reply_properties(&mut message));
+        let bytes = encode_message(&message);
+        let size = bytes.len();
+        let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;
+        // The link has credit, so only the size can prevent the send.
+        let Some(id) = connection.machine().send(self.link, bytes, presettled) else {
+            let detail = format!("a message of {size} bytes exceeds the link's max-message-size");
+            let outcome = Outcome::Refused(Refusal::TooLarge);
+            return writer
+                .sink
+                .fail(delivery.id, outcome, writer.reason(&subject, detail));
+        };
+        add(&writer.metrics.republished, delivery.attempt > 0);
+        if presettled {
+            let (copies, dropped) = (1, 0);
+            return self
+                .completed
+                .push((delivery.id, Outcome::Published { copies, dropped }));
+        }
+        if let Some((requests, correlation)) = requests.zip(correlation.clone()) {
+            let request = (writer.sink.completer(), delivery.id);
+            requests.register(correlation, request, config.route.max_message_bytes);
+        }
+        writer.metrics.status.in_flight().inc();
+        let sent = InFlight {
+            delivery,
+            subject,
+            is_durable: message.header.durable,
+            correlation,
+        };
+        self.in_flight.insert(id, sent);
+    }
+
+    fn on_settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
+        let config = &self.writer.config;
+        if state == Some(&DeliveryState::Accepted) {
+            // A request is completed by its reply.
+            if sent.correlation.is_none() {
+                let outcome = match config.to.is_durable() && sent.is_durable {
+                    true => Outcome::Stored,
+                    false => Outcome::Accepted,
+                };
+                let outcome = match config.route.is_request {
+                    // Without a reply address, the requester gets an empty reply with the
+                    // acknowledgement level that the request reached.
+                    true => Outcome::Reply(Box::new(Reply {
+                        achieved: outcome.reached(),
+                        ..Reply::default()
+                    })),
+                    false => outcome,
+                };
+                self.completed.push((sent.delivery.id, outcome));
+            }
+            return;
+        }
+        let outcome = match state {
+            Some(DeliveryState::Released) if config.route.is_request => {
+                Outcome::Dropped(DropCause::NoSubscriber)
+            }
+            _ => not_accepted(state, &config.address, self.is_rabbitmq),
+        };
+        let is_unroutable = matches!(
+            outcome,
+            Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::NoSubscriber)
+        );
+        add(&self.writer.metrics.unroutable, is_unroutable);
+        let is_waiting = matches!(
+            outcome,
+            Outcome::Unavailable | Outcome::Uncertain | Outcome::Refused(Refusal::QueueFull)
+        );
+        let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
+        let detail = format_args!("the broker {}", describe(state));
+        self.fail(&sent, outcome, self.writer.reason(&sent.subject, detail));
+        if is_retried {
+            // Later messages of the same key must not overtake it.
+            self.unsent.retain(|later| {
+                let is_successor = later.key == sent.delivery.key;
+                self.completed
+                    .extend(is_successor.then_some((later.id, Outcome::Unavailable)));
+                !is_successor
+            });
+        }
+    }
+
+    fn fail(&self, sent: &InFlight, outcome: Outcome, reason: String) {
+        if let Some((requests, correlation)) =
+            self.replies.as_ref().zip(sent.correlation.as_deref())
+        {
+            requests.remove(correlation);
+        }
+        self.writer.sink.fail(sent.delivery.id, outcome, reason);
+    }
+
+    /// Completes every message that is still outstanding when the link ends.
+    fn end(mut self, result: Result<ServeEnd, ClientError>) -> Result<ServeEnd, ClientError> {
+        let now = Instant::now();
+        let error = result.as_ref().err();
+        let detail = error.map_or_else(
+            || "the gateway is shutting down".into(),
+            ClientError::to_string,
+        );
+        self.writer.metrics.set_blocked(false, now);
+        self.writer
+            .metrics
+            .status
+            .in_flight()
+            .dec_by(gauge_value(self.in_flight.len()));
+        self.writer.sink.complete(self.completed.drain(..));
+        let cause = error.map_or(EndCause::Gateway, EndCause::of);
+        let denied = error.and_then(ClientError::error).and_then(denied_topic);
+        // The error identifies a message only if it names a subject, or one is in flight.
+        let suspect = self.in_flight.iter().find(|(_, sent)| {
+            self.in_flight.len() == 1 || denied.is_some_and(|subject| subject == sent.subject)
+        });
+        let suspect_id = suspect.map(|(id, _)| *id);
+        let writer = &*self.writer;
+        for (&id, sent) in &self.in_flight {
+            let may_resend = !must_not_resend(&writer.config.route, &sent.delivery.envelope);
+            let outcome = match &cause {
+                EndCause::Lost => Some(Outcome::Indeterminate),
+                // These are resent, although they may have arrived.
+                EndCause::Outage => may_resend.then_some(Outcome::Unavailable),
+                EndCause::Message(Outcome::Uncertain) if !may_resend => None,
+                EndCause::Message(outcome) if suspect_id == Some(id) => Some(outcome.clone()),
+                // The broker processed nothing after the message that it denied.
+                EndCause::Message(_) if suspect_id.is_some_and(|suspect| suspect < id) => {
+                    Some(Outcome::Unavailable)
+                }
+                EndCause::Message(_) | EndCause::Gateway => None,
+            };
+            match outcome {
+                Some(outcome) => self.fail(sent, outcome, writer.reason(&sent.subject, &detail)),
+                None => writer.sink.interrupt([sent.delivery.id]),
+            }
+        }
+        let unsent = self
+            .unsent
+            .iter()
+            .map(|unsent| (unsent.id, Outcome::Unavailable));
+        writer.sink.complete(unsent);
+        if let Some(requests) = &self.replies {
+            requests.abandon();
+        }
+        let outcome = match cause {
+            EndCause::Message(outcome) if !self.in_flight.is_empty() => outcome,
+            EndCause::Message(_) | EndCause::Gateway | EndCause::Lost | EndCause::Outage => {
+                return result;
+            }
+        };
+        if suspect.is_none() {
+            let route = &writer.config.route.id;
+            warn!(%route, error = detail, "link failed; sending messages one at a time");
+        }
+        // An uncertain message keeps its backoff, so that other keys get their turn.
+        if outcome != Outcome::Uncertain || suspect.is_none() {
+            writer.sink.retry_now();
+        }
+        if let Some((_, sent)) = suspect.filter(|_| denied.is_some()) {
+            let entry = (now + DENIED_FOR, writer.reason(&sent.subject, &detail));
+            let denied = &mut self.writer.denied;
+            denied.retain(|_, (until, _)| now < *until);
+            if denied.len() < MAX_DENIED {
+                denied.insert(sent.subject.clone(), entry);
+            }
+        }
+        self.writer.serial_remaining = SERIAL_MESSAGES;
+        Ok(ServeEnd::Interrupted)
+    }
+}
+
+/// Returns the address of a queue at RabbitMQ 4.
+pub(crate) fn rabbitmq_queue_address(queue: &str) -> String {
+    address_of("/queues/{subject}", queue)
+}
+
+/// Returns the address for a message with this subject, which is percent-encoded.
+fn address_of(template: &str, subject: &str) -> String {
+    if !template.contains(SUBJECT) {
+        return template.to_owned();
+    }
+    let mut escaped = String::with_capacity(subject.len());
+    for byte in subject.bytes() {
+        match byte {
+            b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'-' | b'.' | b'_' | b'~' => {
+                escaped.push(char::from(byte));
+            }
+            _ => {
+                // Writing to a string cannot fail.
+                let _: std::fmt::Result = write!(escaped, "%{byte:02X}");
+            }
+        }
+    }
+    let address = template.replace(SUBJECT, &escaped);
+    match subject {
+        "" => address.trim_end_matches('/').to_owned(),
+        _ => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subject_in_an_address_is_percent_encoded() {
+        for (subject, address) in [
+            ("eu.new", "/exchanges/events/eu.new"),
+            ("a/b c%é", "/exchanges/events/a%2Fb%20c%25%C3%A9"),
+            ("", "/exchanges/events"),
+        ] {
+            assert_eq!(address_of("/exchanges/events/{subject}", subject), address);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Converts AMQP 1.0 deliveries to envelopes and pushes them to their route.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::metrics::Counter;
+use weida_bridge::{
+    AckTag, DeliveryClass, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef,
+    SourceHandle, Topic,
+};
+
+use super::mapping::{PropertyMapper, ReplyTo};
+use crate::amqp10::codec::{Message, Value};
+use crate::amqp10::state::Delivery;
+use crate::metrics::add;
+use crate::topic::AMQP;
+
+/// The kind of peer that sends the messages.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    /// A client of a listener.
+    Client,
+    /// A broker that the operator configured.
+    Broker {
+        /// Returns the node that a reply address names, or `None` if no reply may go there.
+        reply_node: fn(&str) -> Option<String>,
+    },
+}
+
+/// The settings with which one link's messages enter their route.
+pub(crate) struct Intake<'a> {
+    pub(crate) route: &'a Route,
+    pub(crate) address: &'a str,
+    pub(crate) default_topic: &'a str,
+    pub(crate) text_body: bool,
+    pub(crate) removed_headers: &'a HeaderNames,
+    pub(crate) session: &'a Arc<SessionRef>,
+    pub(crate) origin: Origin,
+    pub(crate) reserved_headers_removed: &'a Counter,
+    pub(crate) headers_dropped: &'a Counter,
+}
+
+/// A decoded delivery, or the cause and a description of the failure.
+pub(crate) type DecodedMessage = Result<Message, (DropCause, String)>;
+
+/// An envelope, with the reply address of a request or the reason why it is incomplete.
+pub(crate) type ConvertedMessage = (Envelope, Result<Option<ReplyTo>, (DropCause, String)>);
+
+impl Intake<'_> {
+    /// Converts a delivery. After an error the envelope holds as much as could be read.
+    pub(crate) fn read(
+        &self,
+        (delivery, message): (&Delivery, DecodedMessage),
+        now: Instant,
+    ) -> ConvertedMessage {
+        let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
+        envelope.at_most_once = delivery.settled;
+        envelope.redeliverable =
+            self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
+        envelope.session = Some(Arc::clone(self.session));
+
+        let converted = match &message {
+            Ok(message) => self.convert(message, &mut envelope),
+            Err(error) => {
+                envelope.payload = delivery.message.clone();
+                Err(error.clone())
+            }
+        };
+        (envelope, converted)
+    }
+
+    /// Pushes a message to the route, after `finish` has changed its envelope. Returns the reply
+    /// address if it is a request.
+    pub(crate) fn push(
+        &self,
+        source: &mut SourceHandle,
+        tag: AckTag,
+        (mut envelope, converted): ConvertedMessage,
+        finish: impl FnOnce(&mut Envelope),
+    ) -> Option<ReplyTo> {
+        match converted {
+            Ok(reply_to) => {
+                finish(&mut envelope);
+                source.push(Some(tag), envelope);
+                reply_to
+            }
+            Err((cause, detail)) => {
+                envelope.expires_at = None;
+                let reason = format!("address {:?}: {detail}", self.address);
+                source.reject(Some(tag), envelope, cause, reason);
+                None
+            }
+        }
+    }
+
+    /// Fills `envelope`. After an error it holds as much of the message as could be read.
+    fn convert(
+        &self,
+        message: &Message,
+        envelope: &mut Envelope,
+    ) -> Result<Option<ReplyTo>, (DropCause, String)> {
+        let is_client = matches!(self.origin, Origin::Client);
+        let subject = message.properties.subject.as_deref();
+        let subject = subject.or_else(|| routing_key(message).filter(|_| !is_client));
+        if let Some(subject) = subject {
+            envelope.topic = Topic::new(&AMQP, subject);
+        }
+        let client_headers = match (self.route.add_client_headers, is_client) {
+            (false, _) => Vec::new(),
+            (true, true) => {
+                let principal = self.session.principal.as_ref();
+                vec![
+                    ("gateway.principal", principal.map_or("", Principal::as_str)),
+                    ("amqp.container-id", &*self.session.client_id),
+                ]
+            }
+            (true, false) => {
+                let user = message.properties.user_id.as_deref();
+                let user = user.and_then(|user| std::str::from_utf8(user).ok());
+                Vec::from_iter(user.map(|user| (crate::headers::USER_ID, user)))
+            }
+        };
+        let mapper = PropertyMapper {
+            text_body: self.text_body,
+            client_headers: &client_headers,
+            removed_headers: self.removed_headers,
+            is_from_broker: !is_client,
+            is_request: self.route.is_request,
+        };
+        let dropped = mapper
+            .fill(message, envelope)
+            .map_err(|error| (DropCause::HeadersTooLarge, error.to_string()))?;
+        add(self.reserved_headers_removed, dropped.reserved);
+        add(self.headers_dropped, dropped.others);
+        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        if size > limit {
+            let detail = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, detail));
+        }
+        let reply_to = self
+            .route
+            .is_request
+            .then(|| ReplyTo::from_request(&message.properties))
+            .flatten();
+        // A listener sends replies only to the requester's own links.
+        if let (Origin::Broker { reply_node }, Some(reply_to)) = (self.origin, &reply_to) {
+            let address = &reply_to.address;
+            let Some(node) = reply_node(address) else {
+                let detail =
+                    format!("the reply address {address:?} is a management node or a list");
+                return Err((DropCause::BadName, detail));
+            };
+            let checked = self.route.check_reply_address(address, &node);
+            checked.map_err(|error| (DropCause::BadName, format!("{address:?}: {error}")))?;
+        }
+        Ok(reply_to)
+    }
+}
+
+pub(crate) fn decode(delivery: &Delivery) -> DecodedMessage {
+    if let Some(bytes) = delivery.discarded_bytes {
+        let detail = format!("the message has {bytes} bytes, and its payload was not kept");
+        return Err((DropCause::TooLarge, detail));
+    }
+    let decoded = match delivery.format {
+        0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
+        format => Err(format!("unsupported message format {format}")),
+    };
+    decoded.map_err(|error| {
+        let detail = format!("cannot decode the message: {error}");
+        (DropCause::BadPayload, detail)
+    })
+}
+
+/// Returns the routing key of a message that RabbitMQ received from a 0-9-1 publisher.
+fn routing_key(message: &Message) -> Option<&str> {
+    let annotation = |name| {
+        message
+            .message_annotations
+            .get(name)
+            .and_then(Value::as_text)
+    };
+    // Behind the default exchange, the routing key is only the name of the queue.
+    annotation("x-exchange").filter(|exchange| !exchange.is_empty())?;
+    annotation("x-routing-key")
+}

@@ -1,0 +1,565 @@
+//! The sink for an address of the listener.
+//!
+//! On a queue-like address each message goes to one receiver that has credit. A message that the
+//! receiver does not accept is returned to its route, which retries it in order. Only two kinds of
+//! messages are queued here: those stored for durable links, which the route considers delivered,
+//! and those that one client declined as `undeliverable-here` while another may still accept them.
+//!
+//! On a fan-out address every receiver gets a copy, and a receiver that is too slow misses it.
+
+mod fan_out;
+mod stored;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, Sleep, sleep_until};
+use weida_bridge::body::{Body, Length};
+use weida_bridge::{
+    AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Refusal,
+    ReservedNames, RouteTableError, SinkHandle,
+};
+
+use super::copies::{ByteBudget, CopyReceiver, CopySender, SubjectFilter, copy_channel};
+use super::requests::PendingRequests;
+use super::unsettled::{DeliveryOwner, DeliveryResult, UnsettledDelivery};
+use crate::amqp10::ListenerMetrics;
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
+use crate::amqp10::config::listener::{EgressRoute, MAX_BUFFERED_BYTES};
+use crate::amqp10::routes::mapping::{
+    allow_long_subjects, describe, encode_before_body, encode_message, from_envelope,
+    must_not_resend,
+};
+use crate::amqp10::termini::StoredRow;
+
+/// Maximum number of messages taken from the route at once.
+const BATCH: usize = 32;
+/// The first and the longest delay of a stored message that receivers keep returning.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// Number of stored messages waiting to be dead-lettered at which the address accepts no new ones.
+const MAX_PENDING_DEAD_LETTERS: usize = 64;
+/// Number and bytes of returned, stored messages at which the address accepts no new ones. The
+/// route considers them delivered, so nothing else applies backpressure.
+const MAX_RETURNED: usize = 2048;
+const MAX_RETURNED_BYTES: usize = 2 * MAX_BUFFERED_BYTES;
+
+/// One address that clients receive from.
+pub(crate) struct OutgoingAddress {
+    pub(crate) config: EgressRoute,
+    completer: Completer,
+    metrics: Arc<ListenerMetrics>,
+    queue: Mutex<AddressQueue>,
+    /// Connections that have credit and wait for a message.
+    wakers: Arc<WakerSet>,
+    /// The receivers of a fan-out address.
+    copies: Mutex<Vec<CopySender>>,
+    /// Notified when a returned message is taken.
+    taken: Notify,
+    /// Notified when a stored message is to be dead-lettered.
+    dead_letter_queued: Notify,
+}
+
+struct AddressQueue {
+    sink: SinkHandle,
+    /// The rest of the last batch from the route.
+    unsent: VecDeque<Delivery>,
+    /// Returned messages, by when they may be sent again and then in order of their return.
+    returned: BTreeMap<(Instant, u64), UnsettledDelivery>,
+    returned_bytes: usize,
+    next_return: u64,
+    /// Stored messages to dead-letter, with the cause and reason.
+    dead_letters: VecDeque<(UnsettledDelivery, DropCause, String)>,
+    /// Fires when the next returned message is due.
+    retry_timer: Option<Pin<Box<Sleep>>>,
+    /// The client of each attached link.
+    receivers: Vec<u64>,
+}
+
+impl AddressQueue {
+    fn is_full(&self) -> bool {
+        self.returned.len() >= MAX_RETURNED
+            || self.returned_bytes >= MAX_RETURNED_BYTES
+            || self.dead_letters.len() >= MAX_PENDING_DEAD_LETTERS
+    }
+
+    fn requeue(&mut self, message: UnsettledDelivery, due: Instant) {
+        self.returned_bytes += message.stored_bytes();
+        self.returned.insert((due, self.next_return), message);
+        self.next_return += 1;
+    }
+
+    /// Takes the first returned message that `client` has not declined. If it is not due yet, sets
+    /// a timer for it.
+    fn poll_returned(&mut self, client: u64, cx: &mut Context<'_>) -> Poll<UnsettledDelivery> {
+        let mut returned = self.returned.iter();
+        let first = returned.find(|(_, message)| !message.declined_by.contains(&client));
+        let Some((&key, _)) = first else {
+            return Poll::Pending;
+        };
+        if key.0 > Instant::now() {
+            // Another client may be waiting for an earlier deadline.
+            let is_set = |retry_timer: &Pin<Box<Sleep>>| {
+                retry_timer.deadline() <= key.0 && retry_timer.deadline() > Instant::now()
+            };
+            let retry_timer = self.retry_timer.take().filter(is_set);
+            let retry_timer = self
+                .retry_timer
+                .insert(retry_timer.unwrap_or_else(|| Box::pin(sleep_until(key.0))));
+            if retry_timer.as_mut().poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
+            }
+            return Poll::Pending;
+        }
+        self.remove_returned(key).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    fn remove_returned(&mut self, key: (Instant, u64)) -> Option<UnsettledDelivery> {
+        let message = self.returned.remove(&key)?;
+        self.returned_bytes -= message.stored_bytes();
+        Some(message)
+    }
+
+    /// Returns whether at least one attached client has not declined the message.
+    fn has_eligible_receiver(&self, message: &UnsettledDelivery) -> bool {
+        self.receivers
+            .iter()
+            .any(|client| !message.declined_by.contains(client))
+    }
+}
+
+/// Wakes all connections, because the route remembers only the last waker.
+#[derive(Default)]
+struct WakerSet(Mutex<Vec<Waker>>);
+
+impl Wake for WakerSet {
+    fn wake(self: Arc<Self>) {
+        // Taken out first, because a woken task may register again at once.
+        let woken = std::mem::take(&mut *self.0.lock());
+        woken.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl std::fmt::Debug for OutgoingAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OutgoingAddress")
+            .field("route", &self.config.route.id)
+            .finish_non_exhaustive()
+    }
+}
+
+impl OutgoingAddress {
+    pub(crate) fn new(
+        mut config: EgressRoute,
+        cx: &ComponentContext,
+        metrics: &Arc<ListenerMetrics>,
+    ) -> Result<Self, RouteTableError> {
+        allow_long_subjects(&mut config.route);
+        let sink = cx.sink(&config.route.id)?;
+        let address = Self {
+            config,
+            completer: sink.completer(),
+            metrics: Arc::clone(metrics),
+            queue: Mutex::new(AddressQueue {
+                sink,
+                unsent: VecDeque::new(),
+                returned: BTreeMap::new(),
+                returned_bytes: 0,
+                next_return: 0,
+                dead_letters: VecDeque::new(),
+                retry_timer: None,
+                receivers: Vec::new(),
+            }),
+            wakers: Arc::default(),
+            copies: Mutex::default(),
+            taken: Notify::new(),
+            dead_letter_queued: Notify::new(),
+        };
+        address.report_receivers(0);
+        Ok(address)
+    }
+
+    /// Returns whether each message goes to one receiver and not to all.
+    pub(crate) const fn is_queue(&self) -> bool {
+        !self.config.fans_out
+    }
+
+    /// Returns whether the address supports durable links.
+    pub(crate) fn supports_durable(&self) -> bool {
+        self.config.allows_durable && self.is_queue() && !self.is_presettled() && !self.is_request()
+    }
+
+    /// Returns whether the address carries requests.
+    pub(crate) const fn is_request(&self) -> bool {
+        self.config.route.is_request
+    }
+
+    /// Returns whether messages are sent pre-settled.
+    pub(crate) fn is_presettled(&self) -> bool {
+        self.config.route.ack_on == AckOn::Sent
+    }
+
+    /// Registers a link of `client`. On a fan-out address, returns the link's copies of the
+    /// messages whose subject matches `topics`.
+    pub(crate) fn attach(
+        &self,
+        client: u64,
+        topics: SubjectFilter,
+        budget: &Arc<ByteBudget>,
+    ) -> Option<CopyReceiver> {
+        let copies = self.config.fans_out.then(|| {
+            let (sender, copies) = copy_channel(topics, budget);
+            let mut senders = self.copies.lock();
+            senders.retain(|sender| !sender.is_closed());
+            senders.push(sender);
+            copies
+        });
+        let mut queue = self.queue.lock();
+        queue.receivers.push(client);
+        self.report_receivers(queue.receivers.len());
+        copies
+    }
+
+    /// Unregisters a link of `client`, whose unsettled messages were already returned.
+    pub(crate) fn detach(&self, client: u64) {
+        let queue = &mut *self.queue.lock();
+        if let Some(index) = queue.receivers.iter().position(|other| *other == client) {
+            queue.receivers.swap_remove(index);
+        }
+        let stranded = queue.returned.iter();
+        let stranded = stranded.filter(|(_, message)| {
+            !message.declined_by.is_empty() && !queue.has_eligible_receiver(message)
+        });
+        for key in Vec::from_iter(stranded.map(|(key, _)| *key)) {
+            if let Some(message) = queue.remove_returned(key) {
+                self.decline(queue, message);
+            }
+        }
+        if queue.receivers.is_empty() {
+            let unsent = queue.unsent.drain(..);
+            self.completer
+                .complete(unsent.map(|unsent| (unsent.id, Outcome::Unavailable)));
+        }
+        self.report_receivers(queue.receivers.len());
+        self.wake();
+    }
+
+    fn report_receivers(&self, receivers: usize) {
+        // A fan-out without receivers is not an outage.
+        self.completer
+            .set_state(match receivers > 0 || self.config.fans_out {
+                true => ConnectionState::Connected,
+                false => {
+                    ConnectionState::Reconnecting(self.reason("no receiver is attached").into())
+                }
+            });
+        self.completer.set_has_consumers(receivers > 0);
+        // Competing receivers overtake each other.
+        self.completer
+            .set_preserves_order(receivers < 2 || self.config.fans_out);
+        if receivers > 0 {
+            self.completer.retry_now();
+        }
+    }
+
+    /// Takes the next message for a link of `client` that has `credit`.
+    pub(crate) fn poll_next(
+        &self,
+        client: u64,
+        credit: u32,
+        cx: &Context<'_>,
+    ) -> Poll<UnsettledDelivery> {
+        let queue = &mut *self.queue.lock();
+        {
+            let mut wakers = self.wakers.0.lock();
+            if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
+                wakers.push(cx.waker().clone());
+            }
+        }
+        let wake_all = Waker::from(Arc::clone(&self.wakers));
+        let cx = &mut Context::from_waker(&wake_all);
+        let was_full = queue.is_full();
+        if let Poll::Ready(message) = queue.poll_returned(client, cx) {
+            self.taken.notify_one();
+            if was_full {
+                self.wake();
+            }
+            return Poll::Ready(message);
+        }
+        if was_full {
+            return Poll::Pending;
+        }
+        loop {
+            while let Some(delivery) = queue.unsent.pop_front() {
+                if let Some(message) = self.prepare(delivery) {
+                    return Poll::Ready(message);
+                }
+            }
+            let mut batch = Vec::from(std::mem::take(&mut queue.unsent));
+            let polled = queue
+                .sink
+                .poll_recv_many(cx, &mut batch, BATCH.min(credit as usize));
+            queue.unsent = batch.into();
+            if !matches!(polled, Poll::Ready(Some(1..))) {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Renders the subject of a delivery, or rejects the delivery.
+    fn prepare(&self, delivery: Delivery) -> Option<UnsettledDelivery> {
+        let Delivery { id, key, .. } = delivery;
+        if self.is_request() && !self.completer.is_pending(id) {
+            return None;
+        }
+        match self
+            .config
+            .route
+            .destination_name(&delivery.envelope, &ReservedNames::NONE)
+        {
+            Ok(subject) => Some(UnsettledDelivery {
+                envelope: delivery.envelope,
+                subject,
+                owner: DeliveryOwner::Route { id, key },
+                delivery_count: delivery.attempt,
+                return_count: 0,
+                declined_by: Vec::new(),
+                request: None,
+            }),
+            Err(error) => {
+                self.completer
+                    .fail(id, Outcome::Dropped(error.cause), self.reason(&error));
+                None
+            }
+        }
+    }
+
+    /// Handles the disposition of a message at a receiver of `client`.
+    pub(crate) fn on_settled(
+        &self,
+        mut message: UnsettledDelivery,
+        disposition: &DeliveryResult,
+        client: u64,
+    ) {
+        let (state, detail) = match disposition {
+            // A request is completed by its reply.
+            DeliveryResult::Settled(Some(DeliveryState::Accepted)) if message.request.is_some() => {
+                return;
+            }
+            DeliveryResult::Settled(Some(DeliveryState::Accepted)) => {
+                return self.finish(message, Outcome::Accepted);
+            }
+            DeliveryResult::Settled(state) => (
+                state.as_ref(),
+                format!("the receiver {}", describe(state.as_ref())),
+            ),
+            DeliveryResult::Unsent => (None, "the receiver's link closed".to_owned()),
+            DeliveryResult::Detached => (None, "the receiver detached without settling".to_owned()),
+            DeliveryResult::Lost => (None, "the connection to the receiver was lost".to_owned()),
+        };
+        if let Some((requests, correlation)) = message.request.take() {
+            requests.remove(&correlation);
+        }
+        let (is_unprocessed, is_declined) = match state {
+            Some(DeliveryState::Rejected(error)) => {
+                let is_full = |error: &ErrorBody| error.is(Condition::ResourceLimitExceeded);
+                if !error.as_ref().is_some_and(is_full) {
+                    return self.fail(message, Outcome::Refused(Refusal::Rejected), detail);
+                }
+                (true, false)
+            }
+            Some(DeliveryState::Released) => (true, false),
+            Some(DeliveryState::Modified {
+                delivery_failed,
+                undeliverable_here,
+            }) => (!delivery_failed, *undeliverable_here),
+            _ => (*disposition == DeliveryResult::Unsent, false),
+        };
+        // A streamed body can be read only once, and a message that may be sent only once must not
+        // be processed twice.
+        let is_consumed = message.envelope.body.as_ref().is_some_and(Body::is_taken);
+        let is_at_most_once = must_not_resend(&self.config.route, &message.envelope);
+        if is_consumed || (is_at_most_once && !is_unprocessed) {
+            return self.fail(message, Outcome::Indeterminate, detail);
+        }
+        self.metrics.returned.inc();
+        message.delivery_count += u32::from(!is_unprocessed);
+        if is_declined {
+            message.declined_by.push(client);
+            self.decline(&mut self.queue.lock(), message);
+        } else if message.is_stored() {
+            message.return_count += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
+            let delay = match (disposition, message.return_count) {
+                (DeliveryResult::Settled(_), returns @ 2..) => BACKOFF
+                    .0
+                    .saturating_mul(1 << (returns - 2).min(16))
+                    .min(BACKOFF.1),
+                _ => Duration::ZERO,
+            };
+            self.queue.lock().requeue(message, Instant::now() + delay);
+        } else if *disposition == DeliveryResult::Lost {
+            return self.fail(message, Outcome::Indeterminate, detail);
+        } else {
+            if let (DeliveryOwner::Route { id, .. }, false) = (&message.owner, is_unprocessed) {
+                self.completer.count_attempt(*id);
+            }
+            return self.fail(message, Outcome::Unavailable, detail);
+        }
+        self.wake();
+    }
+
+    /// Offers a declined message to the other clients, or rejects it if no other client is
+    /// attached.
+    fn decline(&self, queue: &mut AddressQueue, message: UnsettledDelivery) {
+        if queue.has_eligible_receiver(&message) {
+            return queue.requeue(message, Instant::now());
+        }
+        let detail = "every receiver settled the message as undeliverable-here";
+        self.fail_locked(queue, message, Outcome::Refused(Refusal::Rejected), detail);
+    }
+
+    /// Completes a message that was delivered or has expired.
+    pub(crate) fn finish(&self, message: UnsettledDelivery, outcome: Outcome) {
+        match message.owner {
+            DeliveryOwner::Route { id, .. } => self.completer.complete([(id, outcome)]),
+            DeliveryOwner::Store(row) => row.delete(),
+        }
+    }
+
+    /// Reports that a message was not delivered, and why.
+    pub(crate) fn fail(
+        &self,
+        message: UnsettledDelivery,
+        outcome: Outcome,
+        detail: impl std::fmt::Display,
+    ) {
+        self.fail_locked(&mut self.queue.lock(), message, outcome, detail);
+    }
+
+    fn fail_locked(
+        &self,
+        queue: &mut AddressQueue,
+        message: UnsettledDelivery,
+        outcome: Outcome,
+        detail: impl std::fmt::Display,
+    ) {
+        let reason = self.reason(detail);
+        let DeliveryOwner::Route { id, key } = message.owner else {
+            let cause = match outcome {
+                Outcome::Refused(refusal) => refusal.cause(),
+                Outcome::Dropped(cause) => cause,
+                _ => return self.finish(message, outcome),
+            };
+            queue.dead_letters.push_back((message, cause, reason));
+            return self.dead_letter_queued.notify_one();
+        };
+        let mut successors = Vec::new();
+        if matches!(outcome, Outcome::Unavailable | Outcome::Indeterminate) {
+            successors.extend(
+                queue
+                    .unsent
+                    .iter()
+                    .filter(|later| later.key == key)
+                    .map(|later| later.id),
+            );
+            queue.unsent.retain(|later| later.key != key);
+        }
+        self.completer.fail(id, outcome, reason);
+        self.completer
+            .complete(successors.into_iter().map(|id| (id, Outcome::Unavailable)));
+    }
+
+    /// Rejects a message that exceeds the `max-message-size` of its link.
+    pub(crate) fn reject_too_large(&self, message: UnsettledDelivery, bytes: usize) {
+        let detail = format!("a message of {bytes} bytes exceeds the receiver's max-message-size");
+        self.fail(message, Outcome::Refused(Refusal::TooLarge), detail);
+    }
+
+    /// Records that the message is now stored as `row`, and completes it at its route.
+    pub(crate) fn mark_stored(&self, message: &mut UnsettledDelivery, row: StoredRow) {
+        match std::mem::replace(&mut message.owner, DeliveryOwner::Store(row)) {
+            DeliveryOwner::Route { id, .. } => self.completer.complete([(id, Outcome::Stored)]),
+            // The message has moved to another durable link.
+            DeliveryOwner::Store(older) => older.delete(),
+        }
+    }
+
+    /// Returns whether the route no longer waits for a message.
+    pub(crate) fn is_abandoned(&self, message: &UnsettledDelivery) -> bool {
+        matches!(message.owner, DeliveryOwner::Route { id, .. } if !self.completer.is_pending(id))
+    }
+
+    /// Encodes a message. Returns `None` if it has expired.
+    pub(crate) fn encode(delivery: &UnsettledDelivery, now: Instant) -> Option<Bytes> {
+        Self::build_message(delivery, now)
+            .as_ref()
+            .map(encode_message)
+    }
+
+    /// Encodes a request and records it in `requests`. Returns `None` if it has expired.
+    pub(crate) fn encode_request(
+        &self,
+        delivery: &mut UnsettledDelivery,
+        (requests, max_reply_bytes): (&Arc<PendingRequests>, usize),
+        now: Instant,
+    ) -> Option<Bytes> {
+        let mut request = Self::build_message(delivery, now)?;
+        let correlation = requests.set_reply_properties(&mut request);
+        if let DeliveryOwner::Route { id, .. } = delivery.owner {
+            requests.register(
+                correlation.clone(),
+                (self.completer.clone(), id),
+                max_reply_bytes,
+            );
+        }
+        delivery.request = Some((Arc::clone(requests), correlation));
+        Some(encode_message(&request))
+    }
+
+    /// Encodes the sections before a streamed body, and returns them with the total size.
+    pub(crate) fn encode_stream_prefix(
+        delivery: &UnsettledDelivery,
+        body: &Body,
+        now: Instant,
+    ) -> Result<(Bytes, usize), (Outcome, &'static str)> {
+        // Many clients read only one data section, which starts with its length.
+        let Length::Exactly(bytes) = body.length() else {
+            return Err((
+                Outcome::Refused(Refusal::Unsupported),
+                "the body has no known length",
+            ));
+        };
+        let length = u32::try_from(bytes).map_err(|_| {
+            (
+                Outcome::Refused(Refusal::TooLarge),
+                "the body exceeds 4 GiB",
+            )
+        })?;
+        let message =
+            Self::build_message(delivery, now).ok_or((Outcome::Expired, "the message expired"))?;
+        let head = encode_before_body(message, length);
+        let total = head.len() + bytes;
+        Ok((head, total))
+    }
+
+    fn build_message(delivery: &UnsettledDelivery, now: Instant) -> Option<Message> {
+        let envelope = &delivery.envelope;
+        (!envelope.is_expired(now))
+            .then(|| from_envelope(envelope, &delivery.subject, delivery.delivery_count, now))
+    }
+
+    fn reason(&self, detail: impl std::fmt::Display) -> String {
+        format!("address {:?}: {detail}", self.config.address)
+    }
+
+    /// Makes every connection that waits for a message poll again.
+    fn wake(&self) {
+        Arc::clone(&self.wakers).wake();
+    }
+}

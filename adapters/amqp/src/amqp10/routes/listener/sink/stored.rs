@@ -1,0 +1,121 @@
+//! Handles an address's stored messages: orphans of deleted durable links, and dead letters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+use weida_bridge::{DropCause, Envelope, Outcome, ReservedNames};
+
+use super::OutgoingAddress;
+use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, strip_slash};
+use crate::amqp10::routes::listener::unsettled::{DeliveryOwner, UnsettledDelivery};
+use crate::amqp10::termini::{StoredMessage, TerminusRegistry};
+
+/// The delay after a store failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl OutgoingAddress {
+    /// Requeues orphaned messages for this address, and dead-letters rejected ones. Never returns.
+    /// If the future is dropped, the messages stay in the store.
+    pub(crate) async fn run_stored(
+        self: Arc<Self>,
+        listener: Arc<str>,
+        termini: Arc<TerminusRegistry>,
+    ) {
+        tokio::join!(
+            self.requeue_orphans(&listener, &termini),
+            self.dead_letter()
+        );
+    }
+
+    async fn requeue_orphans(&self, listener: &str, termini: &Arc<TerminusRegistry>) {
+        let address = strip_slash(&self.config.address);
+        loop {
+            let mut cursor = termini.next_orphans(listener, address).await;
+            loop {
+                self.wait_for_capacity().await;
+                match termini.next_orphan(&mut cursor).await {
+                    Ok(Some(stored)) => {
+                        if let Some(message) = self.restore(stored) {
+                            self.queue.lock().requeue(message, Instant::now());
+                            self.wake();
+                        }
+                    }
+                    Ok(None) => break,
+                    Err(error) => {
+                        warn!(
+                            route = %self.config.route.id,
+                            %error,
+                            "failed to load messages of a closed durable link, retrying"
+                        );
+                        sleep(RETRY_DELAY).await;
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Prepares a stored message for sending. Dead-letters it if it has no valid subject.
+    pub(crate) fn restore(&self, stored: StoredMessage) -> Option<UnsettledDelivery> {
+        let render = || {
+            self.config
+                .route
+                .destination_name(&stored.envelope, &ReservedNames::NONE)
+        };
+        let subject = stored.subject.map_or_else(render, Ok);
+        let mut message = UnsettledDelivery {
+            envelope: Arc::new(stored.envelope),
+            subject: String::new(),
+            owner: DeliveryOwner::Store(stored.row),
+            delivery_count: stored.attempts.0,
+            return_count: stored.attempts.1,
+            declined_by: Vec::new(),
+            request: None,
+        };
+        match subject {
+            Ok(subject) => message.subject = subject,
+            Err(error) => {
+                self.fail(message, Outcome::Dropped(error.cause), error);
+                return None;
+            }
+        }
+        Some(message)
+    }
+
+    /// Waits while too many returned bytes are queued.
+    async fn wait_for_capacity(&self) {
+        while self.queue.lock().returned_bytes >= CREDIT_PAUSE_BYTES {
+            self.taken.notified().await;
+        }
+    }
+
+    /// Dead-letters stored messages that receivers have rejected. The route already considers them
+    /// delivered.
+    async fn dead_letter(&self) {
+        loop {
+            let dead = self.queue.lock().dead_letters.pop_front();
+            let Some((message, cause, reason)) = dead else {
+                self.dead_letter_queued.notified().await;
+                continue;
+            };
+            loop {
+                let envelope = Envelope::clone(&message.envelope);
+                match self
+                    .completer
+                    .dead_letter(envelope, cause, reason.clone())
+                    .await
+                {
+                    Outcome::Unavailable
+                    | Outcome::Dropped(DropCause::Shutdown | DropCause::StoreFull) => {
+                        sleep(RETRY_DELAY).await
+                    }
+                    outcome => break self.finish(message, outcome),
+                }
+            }
+            // The address may take new messages again.
+            self.wake();
+        }
+    }
+}
