@@ -1,5 +1,9 @@
 //! Implements [`Adapter`] for ZeroMQ listeners and brokers.
 
+pub(crate) mod component;
+pub(crate) mod reload;
+mod route_ends;
+
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -15,11 +19,13 @@ use weida_bridge::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig
 use weida_bridge::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
-use super::check::{TableChecker, parse_key};
+use super::config::check::{TableChecker, parse_key};
+use super::config::settings::{
+    ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
+};
 use super::config::{Curve, Options, Sink, Source};
-use super::settings::{ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
-use super::topics::SYNTAXES;
-use super::{SocketPattern, ZmqSocket, metrics, route_ends, setup};
+use super::routes::topic::SYNTAXES;
+use super::{SocketPattern, ZmqSocket, metrics, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, RenewSecurity, Security, SocketOptions};
 
 /// The bounds of a listener's default `max_sessions`.
@@ -193,7 +199,7 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     type Component = ZmqSocket;
 
     fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
-        super::acl::may_replay(publish)
+        super::listener::acl::may_replay(publish)
     }
 
     fn check_instance(

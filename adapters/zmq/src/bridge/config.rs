@@ -1,5 +1,9 @@
 //! The ZeroMQ keys of `[[listener]]`, `[[broker]]`, `route.from` and `route.to`.
 
+pub(crate) mod check;
+pub(crate) mod pattern;
+pub mod settings;
+
 use std::collections::BTreeSet;
 
 use schemars::JsonSchema;

@@ -6,7 +6,7 @@ use weida_bridge::metrics::{
     self as shared, Counter, Gauge, Metric, MetricsScope, RefusedCause, RefusedOp, label,
 };
 
-use super::settings::{Side, SocketSettings};
+use super::config::settings::{Side, SocketSettings};
 use crate::engine::SharedSocket;
 
 weida_bridge::metrics! {

@@ -21,13 +21,13 @@ use weida_bridge::{
     SourceHandle, Untrusted,
 };
 
-use super::acl::Permissions;
-use super::client::PeerClient;
-use super::gate::{PeerLogin, SocketGate};
+use super::config::settings::{Side, SocketSettings};
+use super::listener::acl::Permissions;
+use super::listener::client::PeerClient;
+use super::listener::gate::{PeerLogin, SocketGate};
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
-use super::output::{ReplacementSinks, RouteOutputs};
-use super::routing_id::{RoutingId, RoutingIdOwners};
-use super::settings::{Side, SocketSettings};
+use super::routes::routing_id::{RoutingId, RoutingIdOwners};
+use super::routes::sink::output::{ReplacementSinks, RouteOutputs};
 use super::{BATCH_MESSAGES, SocketPattern};
 use crate::context::{Context, ContextOptions};
 use crate::core::{PeerKey, Received, SocketCore};
@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// A socket with its settings, metrics, routes and connected peers.
-pub(super) struct SocketContext {
+pub(crate) struct SocketContext {
     pub(super) config: Arc<SocketSettings>,
     pub(super) socket: SocketHandle,
     pub(super) metrics: Arc<SocketMetrics>,
@@ -70,7 +70,7 @@ pub(super) struct SocketContext {
 
 /// The handles through which a socket reports its state to its routes.
 #[derive(Default)]
-pub(super) struct RouteHandles {
+pub(crate) struct RouteHandles {
     pub(super) sources: Vec<SourceHandle>,
     pub(super) sinks: HashMap<RouteId, Completer>,
 }
@@ -91,7 +91,7 @@ type PeerEntry = (Arc<PeerSession>, Option<ClientRegistration>);
 
 /// The session and permissions of one connection.
 #[derive(Debug)]
-pub(super) struct PeerSession {
+pub(crate) struct PeerSession {
     /// The session as shown in logs and the admin API.
     pub(super) session: Arc<SessionRef>,
     /// The routing ID that the peer announced.

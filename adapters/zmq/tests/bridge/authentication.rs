@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use weida_bridge::acl::AclRule;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
-use weida_zmq::bridge::settings::{ListenerAuth, Side};
+use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{
     Context, CurveKey, CurveSecret, EventKind, PushSocket, Security, SocketOptions, curve_keypair,

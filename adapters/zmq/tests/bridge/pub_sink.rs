@@ -8,8 +8,8 @@ use weida_bridge::{
     DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable, RouteTableError,
     SinkHandle, SourceHandle, Topic,
 };
+use weida_zmq::bridge::config::settings::Side;
 use weida_zmq::bridge::metrics::RejectReason;
-use weida_zmq::bridge::settings::Side;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, ZEROMQ};
 use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 

@@ -17,10 +17,10 @@ use weida_bridge::{
 };
 use weida_zmq::SocketOptions;
 use weida_zmq::bridge::config::OnError;
-use weida_zmq::bridge::metrics::SocketMetrics;
-use weida_zmq::bridge::settings::{
+use weida_zmq::bridge::config::settings::{
     ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
 };
+use weida_zmq::bridge::metrics::SocketMetrics;
 use weida_zmq::bridge::{
     FrameLayout, SocketPattern, TopicEncoding, TopicSeparator, ZEROMQ, ZmqSocket,
 };

@@ -13,11 +13,11 @@ use tracing::{error, info};
 use weida_bridge::adapter::{ComponentContext, ComponentError, Task};
 use weida_bridge::config::Bind;
 
-use super::forwarder::Forwarder;
-use super::metrics::SocketMetrics;
 use super::reload::NextForwarder;
-use super::settings::{Side, SocketRoutes, SocketSettings};
-use super::socket_context::SocketContext;
+use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};
+use crate::bridge::metrics::SocketMetrics;
+use crate::bridge::routes::forwarder::Forwarder;
+use crate::bridge::socket_context::SocketContext;
 use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::listen::open_tcp;
 use crate::error::Error;
@@ -29,9 +29,9 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The handle to a ZeroMQ listener or broker. It does not keep the socket open.
 #[derive(Debug)]
 pub struct ZmqSocket {
-    pub(super) settings: Arc<SocketSettings>,
-    pub(super) socket_context: Weak<SocketContext>,
-    pub(super) next_forwarder: Weak<NextForwarder>,
+    pub(crate) settings: Arc<SocketSettings>,
+    pub(crate) socket_context: Weak<SocketContext>,
+    pub(crate) next_forwarder: Weak<NextForwarder>,
     addresses: Vec<Bind>,
     metrics: Arc<SocketMetrics>,
 }

@@ -9,11 +9,11 @@ use weida_bridge::config::{Bind, Diagnostics, Location, Section};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{LossDescription, WEIDA, report};
 
-use super::adapter::{SocketRole, ZmqAdapter, burst_bytes};
-use super::check::{TableChecker, describe_socket, tcp_target};
-use super::config::{OnError, Sink, Source};
-use super::topics::SYNTAXES;
-use super::{FrameLayout, FrameList, SocketPattern};
+use crate::bridge::adapter::{SocketRole, ZmqAdapter, burst_bytes};
+use crate::bridge::config::check::{TableChecker, describe_socket, tcp_target};
+use crate::bridge::config::{OnError, Sink, Source};
+use crate::bridge::routes::topic::SYNTAXES;
+use crate::bridge::{FrameLayout, FrameList, SocketPattern};
 
 const NO_ACKS: &str = "ZeroMQ has no acknowledgements";
 const NOT_OPEN: &str = "the socket is not open yet";

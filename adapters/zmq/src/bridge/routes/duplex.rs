@@ -13,22 +13,22 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::Outcome;
 
-use super::output::RouteOutputs;
-use super::pull_source::PullSource;
-use super::push_sink::PushSink;
-use super::socket_context::SocketContext;
-use super::{BATCH_MESSAGES, SocketPattern};
+use super::sink::output::RouteOutputs;
+use super::sink::push::PushSink;
+use super::source::pull::PullSource;
+use crate::bridge::socket_context::SocketContext;
+use crate::bridge::{BATCH_MESSAGES, SocketPattern};
 
 /// The task of a socket that both sends and receives.
 #[derive(Debug)]
-pub(super) struct Duplex {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) source: Option<PullSource>,
-    pub(super) sinks: RouteOutputs,
+pub(crate) struct Duplex {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) source: Option<PullSource>,
+    pub(crate) sinks: RouteOutputs,
 }
 
 impl Duplex {
-    pub(super) async fn run(self, stop: CancellationToken, shutdown: &CancellationToken) {
+    pub(crate) async fn run(self, stop: CancellationToken, shutdown: &CancellationToken) {
         let Self {
             socket_context,
             source,
@@ -76,6 +76,6 @@ async fn send_routed(socket_context: &SocketContext, mut sinks: RouteOutputs) {
             results.push((delivery.id, outcome));
         }
         sink.handle.complete(results.drain(..));
-        super::consume_budget(count).await;
+        crate::bridge::consume_budget(count).await;
     }
 }

@@ -13,15 +13,15 @@ use weida_bridge::{
     Ack, DropCause, Envelope, Headers, Outcome, RouteTableError, SourceHandle, Topic,
 };
 
-use super::SocketPattern;
-use super::cbor::MAX_FRAMES;
-use super::frames::{FEED_HEADER, ParsedMessage, SHAPE_HEADER, Shape};
-use super::settings::{SocketSettings, SourceRoute};
-use super::socket_context::PeerSession;
+use crate::bridge::SocketPattern;
+use crate::bridge::config::settings::{SocketSettings, SourceRoute};
+use crate::bridge::routes::cbor::MAX_FRAMES;
+use crate::bridge::routes::frames::{FEED_HEADER, ParsedMessage, SHAPE_HEADER, Shape};
+use crate::bridge::socket_context::PeerSession;
 
 /// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
 /// message that exceeds `max_message_bytes` by more than this.
-pub(super) const OVERHEAD_BYTES: usize = 64 * 1024;
+pub(crate) const OVERHEAD_BYTES: usize = 64 * 1024;
 /// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
 const COPY_THRESHOLD_BYTES: usize = 32 * 1024;
 
@@ -30,9 +30,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The input of one route: converts messages and queues them for the route.
 #[derive(Debug)]
-pub(super) struct RouteInput {
-    pub(super) config: SourceRoute,
-    pub(super) source: SourceHandle,
+pub(crate) struct RouteInput {
+    pub(crate) config: SourceRoute,
+    pub(crate) source: SourceHandle,
     socket: Arc<str>,
     /// Maximum payload size. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
@@ -48,8 +48,8 @@ pub(super) struct RouteInput {
 
 /// Error returned when a message cannot be converted to an envelope.
 #[derive(Debug)]
-pub(super) struct ConversionError {
-    pub(super) cause: DropCause,
+pub(crate) struct ConversionError {
+    pub(crate) cause: DropCause,
     reason: String,
 }
 
@@ -61,7 +61,7 @@ impl ConversionError {
 }
 
 impl RouteInput {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: SourceRoute,
         socket: &SocketSettings,
         cx: &ComponentContext,
@@ -80,7 +80,7 @@ impl RouteInput {
     }
 
     /// Adds a message to the backlog, or reports why it cannot be converted.
-    pub(super) fn push(&mut self, peer: &PeerSession, frames: &[Bytes], now: Instant) {
+    pub(crate) fn push(&mut self, peer: &PeerSession, frames: &[Bytes], now: Instant) {
         match self.build_envelope(peer, frames, frames, now) {
             Ok(envelope) => self.source.push(None, envelope),
             // A dead letter could be replayed, which would bypass the ACL.
@@ -95,13 +95,13 @@ impl RouteInput {
     }
 
     /// Counts a message that is not passed to the route.
-    pub(super) fn discard(&self, frames: &[Bytes], outcome: &Outcome) {
+    pub(crate) fn discard(&self, frames: &[Bytes], outcome: &Outcome) {
         let payload_bytes = frames.last().map_or(0, Bytes::len);
         self.source.discard(payload_bytes, outcome);
     }
 
     /// Passes the backlog to the route. Returns `Ready` once the route has accepted all of it.
-    pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.source.backlog() > 0 {
             let progress = self.source.poll_acks(cx, &mut self.acks);
             if progress.is_pending() && self.source.backlog() > 0 {
@@ -112,7 +112,7 @@ impl RouteInput {
     }
 
     /// Waits until the route has accepted the whole backlog. Cancel safe.
-    pub(super) async fn flush(&mut self) {
+    pub(crate) async fn flush(&mut self) {
         poll_fn(|cx| self.poll_flush(cx)).await;
     }
 
@@ -134,7 +134,7 @@ impl RouteInput {
     }
 
     /// Converts `body`, which is `frames` without the envelope of a request. Logs a failure.
-    pub(super) fn build_envelope(
+    pub(crate) fn build_envelope(
         &mut self,
         peer: &PeerSession,
         frames: &[Bytes],

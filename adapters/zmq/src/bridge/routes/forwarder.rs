@@ -9,24 +9,24 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::RouteTableError;
 use weida_bridge::adapter::ComponentContext;
 
-use super::SocketPattern;
-use super::dealer_sink::DealerSink;
 use super::duplex::Duplex;
-use super::input::RouteInput;
-use super::output::{RouteOutput, RouteOutputs};
-use super::pub_sink::PubSink;
-use super::pull_source::PullSource;
-use super::push_sink::PushSink;
-use super::reload::NextForwarder;
-use super::router_source::RouterSource;
-use super::settings::SocketRoutes;
-use super::socket_context::{RouteHandles, SocketContext};
-use super::sub_source::SubSource;
-use super::subscriptions::SubscriptionTable;
+use super::sink::dealer::DealerSink;
+use super::sink::output::{RouteOutput, RouteOutputs};
+use super::sink::publish::PubSink;
+use super::sink::push::PushSink;
+use super::sink::subscriptions::SubscriptionTable;
+use super::source::input::RouteInput;
+use super::source::pull::PullSource;
+use super::source::router::RouterSource;
+use super::source::subscribe::SubSource;
+use crate::bridge::SocketPattern;
+use crate::bridge::adapter::reload::NextForwarder;
+use crate::bridge::config::settings::SocketRoutes;
+use crate::bridge::socket_context::{RouteHandles, SocketContext};
 
 /// Forwards messages between a socket and one set of routes. There is one variant per socket type.
 #[derive(Debug)]
-pub(super) enum Forwarder {
+pub(crate) enum Forwarder {
     /// No route uses the socket. It still accepts peers.
     Idle,
     Sub(Box<SubSource>),
@@ -40,7 +40,7 @@ pub(super) enum Forwarder {
 
 impl Forwarder {
     /// Creates the forwarder for `routes`, and acquires their source and sink handles from `cx`.
-    pub(super) fn new(
+    pub(crate) fn new(
         socket_context: &Arc<SocketContext>,
         routes: &SocketRoutes,
         cx: &ComponentContext,
@@ -110,7 +110,7 @@ impl Forwarder {
     }
 
     /// Sets the subscriptions that must exist before the first connection.
-    pub(super) fn open(&mut self) {
+    pub(crate) fn open(&mut self) {
         if let Self::Sub(forwarder) = self {
             forwarder.open();
         } else if let Self::Pub(forwarder) = self {
@@ -120,7 +120,7 @@ impl Forwarder {
 
     /// Runs until `stop` is cancelled. On a reload, the current forwarder finishes before the next
     /// one starts.
-    pub(super) async fn run_with_reloads(
+    pub(crate) async fn run_with_reloads(
         mut self,
         next: Arc<NextForwarder>,
         stop: CancellationToken,

@@ -13,7 +13,7 @@ use weida_bridge::report;
 use weida_core::MAX_SOCKET_PATH_BYTES;
 use zeroize::Zeroizing;
 
-use super::config::Options;
+use super::Options;
 use crate::endpoint::{Endpoint, EndpointRole};
 use crate::zmtp::SocketType;
 use crate::{CurveKey, z85};
@@ -23,14 +23,14 @@ const WITH_CURVE: &str = "a socket with `curve`";
 const WITHOUT_PLAIN: &str = "without `plain = true`";
 
 /// Checks the keys of one table.
-pub(super) struct TableChecker<'a> {
-    pub(super) section: &'a Section,
-    pub(super) out: &'a mut Diagnostics,
+pub(crate) struct TableChecker<'a> {
+    pub(crate) section: &'a Section,
+    pub(crate) out: &'a mut Diagnostics,
 }
 
 impl TableChecker<'_> {
     /// Checks a listener, and fills in its endpoints and allowed keys.
-    pub(super) fn check_listener(
+    pub(crate) fn check_listener(
         mut self,
         common: &ListenerConfig,
         options: &mut Options,
@@ -108,7 +108,7 @@ impl TableChecker<'_> {
     }
 
     /// Checks a broker, and fills in its endpoints.
-    pub(super) fn check_broker(mut self, common: &BrokerConfig, options: &mut Options) {
+    pub(crate) fn check_broker(mut self, common: &BrokerConfig, options: &mut Options) {
         let subject = "a ZeroMQ broker";
         self.reject(&["zmq.connect", "zmq.allow_insecure"], subject);
         self.reject(&["curve.allowed_keys_file"], subject);
@@ -249,7 +249,7 @@ impl TableChecker<'_> {
     }
 
     /// Warns about `key` if it is set.
-    pub(super) fn warn_unused(&mut self, key: &str, condition: &str) {
+    pub(crate) fn warn_unused(&mut self, key: &str, condition: &str) {
         if self.section.has(key) {
             report!(self.out, warning "W015" at self.section.key(key),
                 "`{key}` has no effect {condition}"; help: "remove `{key}`");
@@ -258,11 +258,11 @@ impl TableChecker<'_> {
 }
 
 /// Returns a description of the socket for use in a diagnostic.
-pub(super) fn describe_socket(options: &Options) -> String {
+pub(crate) fn describe_socket(options: &Options) -> String {
     format!("a `{}` socket", options.pattern.as_str())
 }
 
-pub(super) fn parse_key(text: &str) -> Option<Zeroizing<[u8; 32]>> {
+pub(crate) fn parse_key(text: &str) -> Option<Zeroizing<[u8; 32]>> {
     let bytes = Zeroizing::new(z85::decode(text.trim()).ok()?);
     Some(Zeroizing::new(bytes.as_slice().try_into().ok()?))
 }
@@ -308,7 +308,7 @@ fn parse_connect(text: &str, section: &Section) -> Option<String> {
 }
 
 /// Returns the host and port that a `tcp://[SOURCE;]HOST:PORT` endpoint connects to.
-pub(super) fn tcp_target(endpoint: &str) -> Option<(&str, u16)> {
+pub(crate) fn tcp_target(endpoint: &str) -> Option<(&str, u16)> {
     let target = endpoint.strip_prefix("tcp://")?.rsplit(';').next()?;
     let (host, port) = target.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))

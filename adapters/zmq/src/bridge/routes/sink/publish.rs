@@ -12,13 +12,13 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{Delivery, DropCause, Outcome};
 
-use super::BATCH_MESSAGES;
-use super::frames::FEED_HEADER;
-use super::gate::PeerLogin;
-use super::metrics::RejectReason;
 use super::output::RouteOutputs;
-use super::socket_context::SocketContext;
 use super::subscriptions::SubscriptionTable;
+use crate::bridge::BATCH_MESSAGES;
+use crate::bridge::listener::gate::PeerLogin;
+use crate::bridge::metrics::RejectReason;
+use crate::bridge::routes::frames::FEED_HEADER;
+use crate::bridge::socket_context::SocketContext;
 use crate::core::{PeerKey, PublishCounts, Received};
 use crate::error::Error;
 use crate::message::PeerInfo;
@@ -26,19 +26,19 @@ use crate::monitor::EventKind;
 
 /// The task of a PUB socket.
 #[derive(Debug)]
-pub(super) struct PubSink {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) sinks: RouteOutputs,
-    pub(super) subscriptions: SubscriptionTable,
+pub(crate) struct PubSink {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) sinks: RouteOutputs,
+    pub(crate) subscriptions: SubscriptionTable,
 }
 
 impl PubSink {
     /// Starts with no upstream subscriptions. They are added when peers subscribe.
-    pub(super) fn open(&self) {
+    pub(crate) fn open(&self) {
         self.sync_filters();
     }
 
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let socket_context = Arc::clone(&self.socket_context);
         let mut disconnects = socket_context.socket.monitor(EventKind::DISCONNECTED);
         let (mut dropped_events, mut batch) = (0, Vec::new());
@@ -66,7 +66,7 @@ impl PubSink {
                 }
                 route = self.sinks.recv_many(&mut batch, BATCH_MESSAGES) => {
                     full_peers = self.publish(route, &batch).unwrap_or(full_peers);
-                    super::consume_budget(batch.drain(..).count()).await;
+                    crate::bridge::consume_budget(batch.drain(..).count()).await;
                 }
             }
             if disconnects.dropped() > dropped_events {

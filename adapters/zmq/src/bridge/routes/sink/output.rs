@@ -13,20 +13,20 @@ use weida_bridge::{
     SinkHandle, Topic,
 };
 
-use super::SocketPattern;
-use super::frames::{FrameLayout, Shape};
-use super::settings::{SinkRoute, SocketSettings};
+use crate::bridge::SocketPattern;
+use crate::bridge::config::settings::{SinkRoute, SocketSettings};
+use crate::bridge::routes::frames::{FrameLayout, Shape};
 use crate::zmtp::Frames;
 
 /// The sink handles that a reload has created, by route. A route switches to its new handle when
 /// the current one closes.
-pub(super) type ReplacementSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
+pub(crate) type ReplacementSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
 
 /// The output of one route: converts its deliveries to frames.
 #[derive(Debug)]
-pub(super) struct RouteOutput {
-    pub(super) config: SinkRoute,
-    pub(super) handle: SinkHandle,
+pub(crate) struct RouteOutput {
+    pub(crate) config: SinkRoute,
+    pub(crate) handle: SinkHandle,
     socket: Arc<str>,
     pattern: SocketPattern,
     /// The handle before the last reload. Dropping it would end its pending requests.
@@ -37,7 +37,7 @@ pub(super) struct RouteOutput {
 }
 
 impl RouteOutput {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: SinkRoute,
         socket: &SocketSettings,
         cx: &ComponentContext,
@@ -54,7 +54,7 @@ impl RouteOutput {
     }
 
     /// Returns the frames of a delivery, or completes it as rejected and returns `None`.
-    pub(super) fn prepare(&mut self, delivery: &Delivery) -> Option<Frames> {
+    pub(crate) fn prepare(&mut self, delivery: &Delivery) -> Option<Frames> {
         let frames = self.build_frames(&delivery.envelope);
         let reject = |(outcome, reason)| self.handle.fail(delivery.id, outcome, reason);
         frames.map_err(reject).ok()
@@ -122,15 +122,15 @@ impl RouteOutput {
 /// The routes that write to one socket. They are polled round-robin, so a busy route cannot starve
 /// the others.
 #[derive(Debug)]
-pub(super) struct RouteOutputs {
-    pub(super) routes: Vec<RouteOutput>,
+pub(crate) struct RouteOutputs {
+    pub(crate) routes: Vec<RouteOutput>,
     next: ReplacementSinks,
     has_consumers: Option<bool>,
     next_index: usize,
 }
 
 impl RouteOutputs {
-    pub(super) fn new(routes: Vec<RouteOutput>, next: &ReplacementSinks) -> Self {
+    pub(crate) fn new(routes: Vec<RouteOutput>, next: &ReplacementSinks) -> Self {
         Self {
             routes,
             next: Arc::clone(next),
@@ -140,7 +140,7 @@ impl RouteOutputs {
     }
 
     /// Takes over the routes that a reload has removed, because they may still hold messages.
-    pub(super) fn keep_removed(&mut self, previous: Self) {
+    pub(crate) fn keep_removed(&mut self, previous: Self) {
         let mut cx = Context::from_waker(Waker::noop());
         for mut sink in previous.routes {
             let id = &sink.config.route.id;
@@ -159,7 +159,7 @@ impl RouteOutputs {
     }
 
     /// Reports to all routes whether the socket has any subscription.
-    pub(super) fn set_has_consumers(&mut self, has_consumers: bool) {
+    pub(crate) fn set_has_consumers(&mut self, has_consumers: bool) {
         self.has_consumers = Some(has_consumers);
         for sink in &self.routes {
             sink.handle.set_has_consumers(has_consumers);
@@ -168,7 +168,7 @@ impl RouteOutputs {
 
     /// Appends up to `max` deliveries of one route to `out` and returns the route's index. Stays
     /// pending once all routes are closed. Cancel safe.
-    pub(super) async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> usize {
+    pub(crate) async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> usize {
         poll_fn(|cx| {
             for step in 0..self.routes.len() {
                 let index = (self.next_index + step) % self.routes.len();

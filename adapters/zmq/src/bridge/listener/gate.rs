@@ -25,12 +25,12 @@ use weida_bridge::config::Limits;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Pressure, Rejection};
 
-use super::SocketPattern;
 use super::acl::Permissions;
 use super::auth::PeerAuthenticator;
-use super::metrics::{RejectReason, SocketMetrics};
-use super::settings::{ListenerAuth, Side, SocketSettings};
 use crate::CurveKey;
+use crate::bridge::SocketPattern;
+use crate::bridge::config::settings::{ListenerAuth, Side, SocketSettings};
+use crate::bridge::metrics::{RejectReason, SocketMetrics};
 use crate::engine::SharedSocket;
 use crate::engine::gate::{Gate, GatedConnection};
 use crate::message::PeerInfo;
@@ -40,14 +40,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The admission control and the current access rules of one socket.
 #[derive(Debug)]
-pub(super) struct SocketGate {
-    pub(super) settings: Arc<SocketSettings>,
-    pub(super) security: Arc<Security>,
-    pub(super) pressure: Pressure,
-    pub(super) admission: Arc<Admission>,
-    pub(super) socket: Weak<SharedSocket>,
+pub(crate) struct SocketGate {
+    pub(crate) settings: Arc<SocketSettings>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) pressure: Pressure,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) socket: Weak<SharedSocket>,
     /// The CURVE keys that may connect. `None` allows all.
-    pub(super) allowed_keys: Arc<RwLock<Option<BTreeSet<CurveKey>>>>,
+    pub(crate) allowed_keys: Arc<RwLock<Option<BTreeSet<CurveKey>>>>,
     cx: Weak<Mutex<ComponentContext>>,
     metrics: Arc<SocketMetrics>,
     next_number: AtomicU64,
@@ -64,42 +64,42 @@ struct GateState {
 
 /// An authenticated peer. Its unread messages keep this alive after the connection has closed.
 #[derive(Debug)]
-pub(super) struct PeerLogin {
+pub(crate) struct PeerLogin {
     /// `None` for the peer of a broker, which is trusted because the operator configured it.
-    pub(super) identity: Option<Identity>,
-    pub(super) permissions: RwLock<Permissions>,
+    pub(crate) identity: Option<Identity>,
+    pub(crate) permissions: RwLock<Permissions>,
     /// Whether the peer may have subscribed to more than it may receive.
     is_filtered: AtomicBool,
-    pub(super) end: Arc<EndSignal>,
+    pub(crate) end: Arc<EndSignal>,
 }
 
 /// A request to close a connection, with the reason for the peer.
 #[derive(Debug, Default)]
-pub(super) struct EndSignal {
+pub(crate) struct EndSignal {
     reason: OnceLock<&'static str>,
     raised: CancellationToken,
 }
 
 impl EndSignal {
-    pub(super) fn raise(&self, reason: &'static str) {
+    pub(crate) fn raise(&self, reason: &'static str) {
         self.reason.get_or_init(|| reason);
         self.raised.cancel();
     }
 
     /// Closes the connection without ERROR, after which a peer would not reconnect.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.raised.cancel();
     }
 
     /// Waits for a request, and returns its reason, if any. Cancel safe.
-    pub(super) async fn raised(&self) -> Option<&'static str> {
+    pub(crate) async fn raised(&self) -> Option<&'static str> {
         self.raised.cancelled().await;
         self.reason.get().copied()
     }
 }
 
 impl PeerLogin {
-    pub(super) fn new(
+    pub(crate) fn new(
         identity: Option<Identity>,
         permissions: Permissions,
         end: Arc<EndSignal>,
@@ -113,12 +113,12 @@ impl PeerLogin {
     }
 
     /// Returns the login that the gate has attached to a peer.
-    pub(super) fn of(peer: &PeerInfo) -> Option<Arc<Self>> {
+    pub(crate) fn of(peer: &PeerInfo) -> Option<Arc<Self>> {
         peer.login.clone()?.downcast().ok()
     }
 
     /// Returns whether the peer may receive at least some of the topics that start with `prefix`.
-    pub(super) fn subscribe(&self, prefix: &[u8]) -> bool {
+    pub(crate) fn subscribe(&self, prefix: &[u8]) -> bool {
         let coverage = self.permissions.read().may_subscribe(prefix);
         self.is_filtered
             .fetch_or(coverage == Coverage::Some, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl PeerLogin {
     }
 
     /// Returns whether `peer` may receive a message that matches one of its subscriptions.
-    pub(super) fn may_receive(peer: &PeerInfo, topic: &[u8]) -> bool {
+    pub(crate) fn may_receive(peer: &PeerInfo, topic: &[u8]) -> bool {
         let login = peer
             .login
             .as_ref()
@@ -139,7 +139,7 @@ impl PeerLogin {
 }
 
 impl SocketGate {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: &Arc<SocketSettings>,
         cx: &Arc<Mutex<ComponentContext>>,
         metrics: &Arc<SocketMetrics>,
@@ -170,7 +170,7 @@ impl SocketGate {
 
     /// Applies a reload. Peers that may no longer use the socket are disconnected. Those whose key
     /// was removed are found by [`Security::recheck`].
-    pub(super) fn reload(
+    pub(crate) fn reload(
         &self,
         acl: Vec<AclRule>,
         allowed_keys: Option<BTreeSet<CurveKey>>,
@@ -207,7 +207,7 @@ impl SocketGate {
     }
 
     /// Returns whether a peer with these permissions can make any use of the socket.
-    pub(super) fn may_use(&self, permissions: &Permissions) -> bool {
+    pub(crate) fn may_use(&self, permissions: &Permissions) -> bool {
         use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         let receives = permissions.may_subscribe(b"");
         match self.settings.pattern {
@@ -223,7 +223,7 @@ impl SocketGate {
     /// called.
     ///
     /// [`leave`]: Self::leave
-    pub(super) fn enter(
+    pub(crate) fn enter(
         &self,
         connection: &PeerAuthenticator,
         identity: Identity,
@@ -236,11 +236,11 @@ impl SocketGate {
         login
     }
 
-    pub(super) fn leave(&self, number: u64) {
+    pub(crate) fn leave(&self, number: u64) {
         self.state.lock().peers.remove(&number);
     }
 
-    pub(super) fn warn_without_rule(&self, identity: &Identity) {
+    pub(crate) fn warn_without_rule(&self, identity: &Identity) {
         let last_warning = &mut self.state.lock().last_warning;
         if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
@@ -253,7 +253,7 @@ impl SocketGate {
     }
 
     /// Counts a rejected connection, and records it for the admin API.
-    pub(super) fn record_rejection(&self, cause: RefusedCause, rejection: &Rejection) {
+    pub(crate) fn record_rejection(&self, cause: RefusedCause, rejection: &Rejection) {
         self.metrics.refused(RefusedOp::Connect, cause).inc();
         if let Some(cx) = self.cx.upgrade() {
             cx.lock().record_rejection(rejection);

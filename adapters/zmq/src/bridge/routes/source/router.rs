@@ -23,11 +23,11 @@ use weida_bridge::{
     BoxFuture, DropCause, Envelope, Outcome, Reply, ReplyStream, RequestFailure, SourceHandle,
 };
 
-use super::config::OnError;
 use super::input::RouteInput;
-use super::metrics::RejectReason;
-use super::reply_envelope;
-use super::socket_context::SocketContext;
+use crate::bridge::config::OnError;
+use crate::bridge::metrics::RejectReason;
+use crate::bridge::routes::reply_envelope;
+use crate::bridge::socket_context::SocketContext;
 use crate::message::{Message, PeerInfo};
 use crate::zmtp::{Frames, SocketType};
 
@@ -38,11 +38,11 @@ const MALFORMED: Outcome = Outcome::Dropped(DropCause::BadPayload);
 
 /// The task of a ROUTER socket.
 #[derive(Debug)]
-pub(super) struct RouterSource {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) input: RouteInput,
+pub(crate) struct RouterSource {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) input: RouteInput,
     /// The number of pending requests per connection.
-    pub(super) pending: HashMap<u64, usize>,
+    pub(crate) pending: HashMap<u64, usize>,
 }
 
 /// The connection and envelope that a reply is sent to.
@@ -57,7 +57,7 @@ struct ReplyAddress {
 type PendingReply = BoxFuture<'static, (ReplyAddress, Option<Outcome>)>;
 
 impl RouterSource {
-    pub(super) async fn run(
+    pub(crate) async fn run(
         mut self,
         stop: CancellationToken,
         drain_deadline: impl Fn() -> Instant,

@@ -18,20 +18,20 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{Bind, Limits};
 use weida_bridge::{BoxFuture, RouteId, RouteTableError, SinkHandle, SourceHandle};
 
-use super::adapter::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
-use super::forwarder::Forwarder;
-use super::gate::SocketGate;
-use super::settings::{Side, SocketRoutes};
-use super::socket_context::{RouteHandles, SocketContext};
-use super::{SocketPattern, ZmqSocket};
+use super::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use crate::CurveKey;
+use crate::bridge::config::settings::{Side, SocketRoutes};
+use crate::bridge::listener::gate::SocketGate;
+use crate::bridge::routes::forwarder::Forwarder;
+use crate::bridge::socket_context::{RouteHandles, SocketContext};
+use crate::bridge::{SocketPattern, ZmqSocket};
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The forwarder that replaces a socket's current one. A later reload overwrites it.
 #[derive(Debug, Default)]
-pub(super) struct NextForwarder {
+pub(crate) struct NextForwarder {
     forwarder: Mutex<Option<Forwarder>>,
     changed: Notify,
     taken: Notify,
@@ -44,7 +44,7 @@ impl NextForwarder {
     }
 
     /// Waits for a reload. Cancel safe.
-    pub(super) async fn take(&self) -> Forwarder {
+    pub(crate) async fn take(&self) -> Forwarder {
         loop {
             if let Some(forwarder) = self.forwarder.lock().take() {
                 self.taken.notify_waiters();

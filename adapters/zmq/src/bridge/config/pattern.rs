@@ -53,12 +53,12 @@ impl SocketPattern {
     }
 
     /// Returns whether the socket can be both a source and a destination of one-way messages.
-    pub(super) const fn is_duplex(self) -> bool {
+    pub(crate) const fn is_duplex(self) -> bool {
         matches!(self, Self::Router | Self::Dealer | Self::Pair)
     }
 
     /// Returns whether the socket's usual role is that of a route source, not a destination.
-    pub(super) const fn is_source(self) -> bool {
+    pub(crate) const fn is_source(self) -> bool {
         matches!(
             self,
             Self::Sub | Self::XSub | Self::Pull | Self::Router | Self::Rep
@@ -66,23 +66,23 @@ impl SocketPattern {
     }
 
     /// Returns whether the first frame of each message is a topic.
-    pub(super) const fn has_topics(self) -> bool {
+    pub(crate) const fn has_topics(self) -> bool {
         matches!(self, Self::Pub | Self::XPub | Self::Sub | Self::XSub)
     }
 
     /// Returns whether the socket carries requests and replies.
-    pub(super) const fn has_requests(self) -> bool {
+    pub(crate) const fn has_requests(self) -> bool {
         matches!(self, Self::Req | Self::Rep | Self::Dealer | Self::Router)
     }
 
     /// Returns whether only one request is pending at a time.
-    pub(super) const fn is_lock_step(self) -> bool {
+    pub(crate) const fn is_lock_step(self) -> bool {
         matches!(self, Self::Rep | Self::Req)
     }
 
     /// Returns the weida pattern that handles a slow consumer in the same way, for a socket with
     /// routes in only one direction.
-    pub(super) const fn weida_pattern(self, is_source: bool) -> &'static str {
+    pub(crate) const fn weida_pattern(self, is_source: bool) -> &'static str {
         match self {
             Self::Pair if is_source => "push",
             Self::Pair => "pull",
@@ -96,7 +96,7 @@ impl SocketPattern {
     }
 
     /// Returns the socket type on the wire.
-    pub(super) const fn socket_type(self) -> SocketType {
+    pub(crate) const fn socket_type(self) -> SocketType {
         match self {
             Self::Pub | Self::XPub => SocketType::XPub,
             Self::Sub | Self::XSub => SocketType::Sub,

@@ -7,14 +7,14 @@ use std::time::Duration;
 use weida_bridge::SessionRef;
 use weida_bridge::clients::{Activity, Client, ClientLoad};
 
-use super::socket_context::PeerSession;
+use crate::bridge::socket_context::PeerSession;
 use crate::core::PeerKey;
 use crate::engine::SharedSocket;
 
-pub(super) struct PeerClient {
-    pub(super) peer: Arc<PeerSession>,
-    pub(super) socket: Arc<SharedSocket>,
-    pub(super) key: PeerKey,
+pub(crate) struct PeerClient {
+    pub(crate) peer: Arc<PeerSession>,
+    pub(crate) socket: Arc<SharedSocket>,
+    pub(crate) key: PeerKey,
 }
 
 impl Client for PeerClient {

@@ -16,7 +16,7 @@ const MAX_FRAME_BYTES: usize = 255;
 
 /// Splits a request into its envelope, including the delimiter, and its body. A DEALER does not
 /// have to send an envelope.
-pub(super) fn split(frames: &[Bytes]) -> (&[Bytes], &[Bytes]) {
+pub(crate) fn split(frames: &[Bytes]) -> (&[Bytes], &[Bytes]) {
     let candidates = frames.iter().take(MAX_FRAMES + 1);
     let delimiter = candidates
         .take_while(|frame| frame.len() <= MAX_FRAME_BYTES)
@@ -26,19 +26,19 @@ pub(super) fn split(frames: &[Bytes]) -> (&[Bytes], &[Bytes]) {
 }
 
 /// Returns whether `envelope` is that of a REQ socket.
-pub(super) fn is_plain(envelope: &[Bytes]) -> bool {
+pub(crate) fn is_plain(envelope: &[Bytes]) -> bool {
     envelope.len() == 1
 }
 
 /// Records an envelope in `headers`.
-pub(super) fn write(envelope: &[Bytes], headers: &mut Headers) {
+pub(crate) fn write(envelope: &[Bytes], headers: &mut Headers) {
     let frames = envelope.iter().map(|frame| HEXLOWER.encode(frame) + ",");
     // The headers of a message from ZeroMQ are far below their limit.
     let _: Result<(), _> = headers.push(HEADER, frames.collect::<String>());
 }
 
 /// Returns the envelope that is recorded in `headers`.
-pub(super) fn read(headers: &Headers) -> Option<Vec<Bytes>> {
+pub(crate) fn read(headers: &Headers) -> Option<Vec<Bytes>> {
     let frames = headers.get(HEADER)?.split_terminator(',');
     let decode = |frame: &str| HEXLOWER.decode(frame.as_bytes()).ok().map(Bytes::from);
     frames.take(MAX_FRAMES + 1).map(decode).collect()

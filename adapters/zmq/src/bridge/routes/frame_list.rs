@@ -115,7 +115,7 @@ impl FrameList {
     }
 
     /// Fails if a sender could use the list to forge a field that the gateway sets.
-    pub(super) fn check_readable(&self) -> Result<(), LayoutError> {
+    pub(crate) fn check_readable(&self) -> Result<(), LayoutError> {
         let reserved = self.placeholders().find(|found| match &found.field {
             Field::Peer => true,
             Field::Header(name) => is_reserved(name, HeaderDirection::Weida),
@@ -126,12 +126,12 @@ impl FrameList {
         })
     }
 
-    pub(super) fn has_topic(&self) -> bool {
+    pub(crate) fn has_topic(&self) -> bool {
         self.placeholders().any(|found| found.field == Field::Topic)
     }
 
     /// Returns whether the first frame is exactly the topic.
-    pub(super) fn begins_with_topic(&self) -> bool {
+    pub(crate) fn begins_with_topic(&self) -> bool {
         matches!(self.templates.first().map(Vec::as_slice), Some([Part::Placeholder(only)])
             if only.field == Field::Topic && only.format == Format::Raw)
     }
@@ -146,7 +146,7 @@ impl FrameList {
             })
     }
 
-    pub(super) fn read(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
+    pub(crate) fn read(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
         let (got, expected) = (frames.len(), self.templates.len());
         let repeats = match self.repeated {
             Some(_) if got + 1 >= expected => got + 1 - expected,
@@ -173,7 +173,7 @@ impl FrameList {
         Ok(message)
     }
 
-    pub(super) fn write(&self, envelope: &Envelope, topic: &Bytes) -> Result<Frames, FrameError> {
+    pub(crate) fn write(&self, envelope: &Envelope, topic: &Bytes) -> Result<Frames, FrameError> {
         let write_part = |part: &Part| match part {
             Part::Text(text) => Ok(Bytes::copy_from_slice(text.as_bytes())),
             Part::Placeholder(placeholder) => placeholder.write(envelope, topic),

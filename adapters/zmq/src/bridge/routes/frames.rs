@@ -5,15 +5,15 @@ use weida_bridge::{Envelope, Headers, HeadersError, Trace};
 
 use super::cbor::{self, FRAMES_CONTENT_TYPE};
 use super::frame_list::FrameList;
-use super::topics::TopicEncoding;
+use super::topic::TopicEncoding;
 use crate::zmtp::Frames;
 
 /// The header that tells a ZeroMQ destination which [`Shape`] its message had at the source.
 /// Clients of other protocols cannot set it, so their payload cannot choose a topic frame.
-pub(super) const SHAPE_HEADER: &str = "zmq.frames";
+pub(crate) const SHAPE_HEADER: &str = "zmq.frames";
 
 /// The header of a message that a SUB socket has received and that is pushed to another gateway.
-pub(super) const FEED_HEADER: &str = "zmq.feed";
+pub(crate) const FEED_HEADER: &str = "zmq.feed";
 
 /// A longer first frame is data, not a topic.
 const MAX_TOPIC_BYTES: usize = 65_535;
@@ -40,7 +40,7 @@ pub enum FrameLayout {
 
 /// The way in which the frames of one message map to its topic and payload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(crate) enum Shape {
     #[default]
     Single,
     TopicPayload,
@@ -50,7 +50,7 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    pub(super) const ALL: [Self; 4] = [
+    pub(crate) const ALL: [Self; 4] = [
         Self::Single,
         Self::TopicPayload,
         Self::Cbor,
@@ -58,7 +58,7 @@ impl Shape {
     ];
 
     /// Returns the value of [`SHAPE_HEADER`].
-    pub(super) const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Single => "single",
             Self::TopicPayload => "topic-payload",
@@ -68,21 +68,21 @@ impl Shape {
     }
 
     /// Returns the shape that a ZeroMQ source recorded in a message.
-    pub(super) fn of(envelope: &Envelope) -> Option<Self> {
+    pub(crate) fn of(envelope: &Envelope) -> Option<Self> {
         let name = envelope.headers.get(SHAPE_HEADER)?;
         Self::ALL.into_iter().find(|shape| shape.as_str() == name)
     }
 
-    pub(super) const fn has_topic(self) -> bool {
+    pub(crate) const fn has_topic(self) -> bool {
         matches!(self, Self::TopicPayload | Self::TopicCbor)
     }
 
-    pub(super) const fn is_cbor(self) -> bool {
+    pub(crate) const fn is_cbor(self) -> bool {
         matches!(self, Self::Cbor | Self::TopicCbor)
     }
 
     /// Converts a payload to frames. `topic` is ignored if the shape has no topic.
-    pub(super) fn write(self, payload: &Bytes, topic: Bytes) -> Result<Frames, FrameError> {
+    pub(crate) fn write(self, payload: &Bytes, topic: Bytes) -> Result<Frames, FrameError> {
         match self {
             Self::Single => Ok(Frames::one(payload.clone())),
             Self::TopicPayload => Ok(Frames::many(vec![topic, payload.clone()])),
@@ -99,7 +99,7 @@ impl Shape {
 
 /// Error returned when a message does not match a route's `frames`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FrameError {
+pub(crate) enum FrameError {
     #[error("the message has {got} frames, but `frames` expects {expected}")]
     Count { got: usize, expected: usize },
     #[error("a frame lacks the text {0:?} that `frames` expects")]
@@ -116,14 +116,14 @@ pub(super) enum FrameError {
 
 /// The parts extracted from a message's frames.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ParsedMessage {
-    pub(super) shape: Shape,
+pub(crate) struct ParsedMessage {
+    pub(crate) shape: Shape,
     /// The topic frame, or empty if the message has none.
-    pub(super) topic: Bytes,
-    pub(super) payload: Bytes,
-    pub(super) content_type: Option<Box<str>>,
-    pub(super) trace: Option<Box<Trace>>,
-    pub(super) headers: Headers,
+    pub(crate) topic: Bytes,
+    pub(crate) payload: Bytes,
+    pub(crate) content_type: Option<Box<str>>,
+    pub(crate) trace: Option<Box<Trace>>,
+    pub(crate) headers: Headers,
 }
 
 impl ParsedMessage {
@@ -138,14 +138,14 @@ impl ParsedMessage {
     }
 
     /// Returns a message whose payload holds all `frames`.
-    pub(super) fn cbor(topic: Option<&Bytes>, frames: &[Bytes]) -> Self {
+    pub(crate) fn cbor(topic: Option<&Bytes>, frames: &[Bytes]) -> Self {
         Self::new(Shape::Cbor, topic, cbor::encode(frames))
     }
 }
 
 impl FrameLayout {
     /// Returns whether the first frame of a published message is its topic, if it has one.
-    pub(super) fn begins_with_topic(&self) -> bool {
+    pub(crate) fn begins_with_topic(&self) -> bool {
         match self {
             Self::Auto | Self::TopicPayload => true,
             Self::List(list) => list.begins_with_topic(),
@@ -164,13 +164,13 @@ impl FrameLayout {
     }
 
     /// Returns whether the layout carries any message unchanged.
-    pub(super) const fn is_transparent(&self) -> bool {
+    pub(crate) const fn is_transparent(&self) -> bool {
         matches!(self, Self::Auto | Self::Cbor)
     }
 
     /// Extracts the parts of a message. `topics` is set if the socket type treats the first frame
     /// as a topic.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         frames: &[Bytes],
         topics: Option<TopicEncoding>,
@@ -208,7 +208,7 @@ impl FrameLayout {
     }
 
     /// Converts the payload of a reply to frames.
-    pub(super) fn write_reply(&self, payload: &Bytes, content_type: Option<&str>) -> Vec<Bytes> {
+    pub(crate) fn write_reply(&self, payload: &Bytes, content_type: Option<&str>) -> Vec<Bytes> {
         // A reply without the frames content type is sent as a single frame.
         let frames = (self.is_transparent() && content_type == Some(FRAMES_CONTENT_TYPE))
             .then(|| cbor::decode(payload))
@@ -217,7 +217,7 @@ impl FrameLayout {
     }
 
     /// Extracts the payload of a ZeroMQ reply.
-    pub(super) fn read_reply(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
+    pub(crate) fn read_reply(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
         match self.is_transparent() {
             true => self.read(frames, None),
             false => Self::Single.read(frames, None),

@@ -14,10 +14,10 @@ use weida_bridge::auth::{
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{BoxFuture, Principal, Rejection, Untrusted};
 
-use super::SocketPattern;
 use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};
-use super::settings::{ListenerAuth, Side};
+use crate::bridge::SocketPattern;
+use crate::bridge::config::settings::{ListenerAuth, Side};
 use crate::engine::gate::GatedConnection;
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
@@ -30,12 +30,12 @@ const UNPERMITTED_MESSAGE_BYTES: u64 = 8 << 10;
 
 /// The gate's state for one connection.
 #[derive(Debug)]
-pub(super) struct PeerAuthenticator {
+pub(crate) struct PeerAuthenticator {
     gate: Arc<SocketGate>,
-    pub(super) number: u64,
+    pub(crate) number: u64,
     remote: Option<SocketAddr>,
-    pub(super) permit: Arc<Permit>,
-    pub(super) end: Arc<EndSignal>,
+    pub(crate) permit: Arc<Permit>,
+    pub(crate) end: Arc<EndSignal>,
     login: OnceLock<Arc<PeerLogin>>,
     registration: OnceLock<Registration>,
 }
@@ -79,7 +79,7 @@ impl From<Revocation> for Denial {
 }
 
 impl PeerAuthenticator {
-    pub(super) fn new(
+    pub(crate) fn new(
         gate: Arc<SocketGate>,
         number: u64,
         remote: Option<SocketAddr>,

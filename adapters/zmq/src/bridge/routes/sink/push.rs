@@ -9,9 +9,9 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{DeliveryId, Outcome, Refusal};
 
-use super::BATCH_MESSAGES;
 use super::output::RouteOutputs;
-use super::socket_context::SocketContext;
+use crate::bridge::BATCH_MESSAGES;
+use crate::bridge::socket_context::SocketContext;
 use crate::error::Error;
 use crate::zmtp::Frames;
 
@@ -22,14 +22,14 @@ const SENT: Outcome = Outcome::Published {
 
 /// The task of a PUSH socket.
 #[derive(Debug)]
-pub(super) struct PushSink {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) sinks: RouteOutputs,
+pub(crate) struct PushSink {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) sinks: RouteOutputs,
 }
 
 impl PushSink {
     /// Keeps serving the routes of `previous` that a reload has removed, until they close.
-    pub(super) fn take_over(&mut self, previous: Self) {
+    pub(crate) fn take_over(&mut self, previous: Self) {
         self.sinks.keep_removed(previous.sinks);
         self.socket_context.update_routes(|routes| {
             for sink in &self.sinks.routes {
@@ -39,7 +39,7 @@ impl PushSink {
         });
     }
 
-    pub(super) async fn run(&mut self, stop: CancellationToken) {
+    pub(crate) async fn run(&mut self, stop: CancellationToken) {
         let socket_context = &*self.socket_context;
         let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
         loop {
@@ -70,7 +70,7 @@ impl PushSink {
                     break;
                 }
             }
-            super::consume_budget(count).await;
+            crate::bridge::consume_budget(count).await;
         }
     }
 }

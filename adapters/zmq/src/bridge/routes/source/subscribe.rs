@@ -13,7 +13,7 @@ use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{DropCause, Outcome};
 
 use super::input::RouteInput;
-use super::socket_context::SocketContext;
+use crate::bridge::socket_context::SocketContext;
 use crate::message::Message;
 
 /// Interval at which routes with `subscribe_on_demand` check for subscribers.
@@ -28,22 +28,22 @@ const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The task of a SUB socket.
 #[derive(Debug)]
-pub(super) struct SubSource {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) inputs: Vec<RouteInput>,
+pub(crate) struct SubSource {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) inputs: Vec<RouteInput>,
     /// The subscription state of each route, in the order of `inputs`.
-    pub(super) subscriptions: Vec<SubscriptionState>,
+    pub(crate) subscriptions: Vec<SubscriptionState>,
 }
 
 /// Whether a route is subscribed, and since when it has had no subscribers.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct SubscriptionState {
+pub(crate) struct SubscriptionState {
     subscribed: bool,
     idle_since: Option<Instant>,
 }
 
 impl SubSource {
-    pub(super) fn new(socket_context: Arc<SocketContext>, inputs: Vec<RouteInput>) -> Self {
+    pub(crate) fn new(socket_context: Arc<SocketContext>, inputs: Vec<RouteInput>) -> Self {
         let subscriptions = vec![SubscriptionState::default(); inputs.len()];
         Self {
             socket_context,
@@ -54,7 +54,7 @@ impl SubSource {
 
     /// Subscribes for all routes without `subscribe_on_demand`. Runs before the first connection,
     /// so that no message is missed.
-    pub(super) fn open(&mut self) {
+    pub(crate) fn open(&mut self) {
         for index in 0..self.inputs.len() {
             if !self.inputs[index].config.on_demand {
                 self.set_subscribed(index, true);
@@ -62,7 +62,7 @@ impl SubSource {
         }
     }
 
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let socket_context = Arc::clone(&self.socket_context);
         let on_demand = self.inputs.iter().any(|input| input.config.on_demand);
         let mut demand_checks = demand_interval();
@@ -78,7 +78,7 @@ impl SubSource {
                 message = socket_context.recv() => message,
             };
             let Some(message) = message else { return };
-            super::consume_budget(self.read_batch(message)).await;
+            crate::bridge::consume_budget(self.read_batch(message)).await;
         }
         // Publishers do not resend the messages that the socket has already received.
         let mut remaining = socket_context.socket.shared.unread_messages();

@@ -22,10 +22,10 @@ use weida_bridge::{
     Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
 };
 
-use super::cbor::MAX_FRAMES;
 use super::output::RouteOutputs;
-use super::reply_envelope;
-use super::socket_context::SocketContext;
+use crate::bridge::routes::cbor::MAX_FRAMES;
+use crate::bridge::routes::reply_envelope;
+use crate::bridge::socket_context::SocketContext;
 use crate::error::Error;
 use crate::message::Message;
 use crate::zmtp::Frames;
@@ -39,7 +39,7 @@ const MAX_ANSWERED: usize = 128;
 
 /// The task of a DEALER socket.
 #[derive(Debug)]
-pub(super) struct DealerSink {
+pub(crate) struct DealerSink {
     socket_context: Arc<SocketContext>,
     sinks: RouteOutputs,
     /// Requests that await a reply, by request ID.
@@ -62,7 +62,7 @@ struct PendingRequest {
 }
 
 impl DealerSink {
-    pub(super) fn new(socket_context: Arc<SocketContext>, sinks: RouteOutputs) -> Self {
+    pub(crate) fn new(socket_context: Arc<SocketContext>, sinks: RouteOutputs) -> Self {
         Self {
             socket_context,
             sinks,
@@ -73,7 +73,7 @@ impl DealerSink {
         }
     }
 
-    pub(super) async fn run(
+    pub(crate) async fn run(
         mut self,
         stop: CancellationToken,
         drain_deadline: impl Fn() -> Instant,

@@ -7,10 +7,10 @@ use weida_bridge::config::Limits;
 use weida_bridge::{Route, TopicSyntax, WEIDA};
 use weida_core::Filter;
 
-use super::frames::FrameLayout;
-use super::metrics::RejectReason;
-use super::settings::SinkRoute;
-use super::topics::{PrefixCoverage, TopicEncoding, cover_prefix};
+use crate::bridge::config::settings::SinkRoute;
+use crate::bridge::metrics::RejectReason;
+use crate::bridge::routes::frames::FrameLayout;
+use crate::bridge::routes::topic::{PrefixCoverage, TopicEncoding, cover_prefix};
 
 /// Maximum number of filters requested from one source. Above it, the route's own filter is
 /// requested instead. A weida publisher accepts 256 filters per connection.
@@ -18,7 +18,7 @@ const MAX_FILTERS: usize = 128;
 
 /// The subscriptions of all peers of one socket.
 #[derive(Debug)]
-pub(super) struct SubscriptionTable {
+pub(crate) struct SubscriptionTable {
     limits: Limits,
     /// The subscribed prefixes of each connection.
     by_connection: HashMap<u64, BTreeSet<Bytes>>,
@@ -43,7 +43,7 @@ struct RouteFilters {
 }
 
 impl SubscriptionTable {
-    pub(super) fn new<'a>(
+    pub(crate) fn new<'a>(
         limits: &Limits,
         routes: impl IntoIterator<Item = &'a SinkRoute>,
     ) -> Self {
@@ -68,7 +68,7 @@ impl SubscriptionTable {
 
     /// Adds a subscription. Returns whether it requires a new weida filter, or the reason to reject
     /// it.
-    pub(super) fn add(&mut self, connection: u64, prefix: &Bytes) -> Result<bool, RejectReason> {
+    pub(crate) fn add(&mut self, connection: u64, prefix: &Bytes) -> Result<bool, RejectReason> {
         let prefixes = self.by_connection.get(&connection);
         if prefixes.is_some_and(|subscribed| subscribed.contains(prefix)) {
             return Ok(false);
@@ -119,7 +119,7 @@ impl SubscriptionTable {
     }
 
     /// Removes a subscription. Returns whether a weida filter is no longer required.
-    pub(super) fn remove(&mut self, connection: u64, prefix: &Bytes) -> bool {
+    pub(crate) fn remove(&mut self, connection: u64, prefix: &Bytes) -> bool {
         let Some(prefixes) = self.by_connection.get_mut(&connection) else {
             return false;
         };
@@ -159,7 +159,7 @@ impl SubscriptionTable {
 
     /// Removes all subscriptions of a connection. Returns whether a weida filter is no longer
     /// required.
-    pub(super) fn remove_all(&mut self, connection: u64) -> bool {
+    pub(crate) fn remove_all(&mut self, connection: u64) -> bool {
         let prefixes = self
             .by_connection
             .get(&connection)
@@ -173,17 +173,17 @@ impl SubscriptionTable {
     }
 
     /// Returns the connections that have subscriptions.
-    pub(super) fn connections(&self) -> Vec<u64> {
+    pub(crate) fn connections(&self) -> Vec<u64> {
         self.by_connection.keys().copied().collect()
     }
 
     /// Returns the number of subscriptions across all connections.
-    pub(super) const fn total(&self) -> usize {
+    pub(crate) const fn total(&self) -> usize {
         self.total
     }
 
     /// Returns the filters to request from the source of the route at `index`.
-    pub(super) fn required_filters(&self, index: usize) -> Vec<Filter> {
+    pub(crate) fn required_filters(&self, index: usize) -> Vec<Filter> {
         let source = &self.sources[index];
         if source.ref_counts.len() > MAX_FILTERS {
             return vec![source.route_filter.clone()];
@@ -225,8 +225,8 @@ mod tests {
     use weida_bridge::Template;
     use weida_bridge::config::Count;
 
-    use super::super::topics::{TopicSeparator, ZEROMQ};
     use super::*;
+    use crate::bridge::routes::topic::{TopicSeparator, ZEROMQ};
 
     fn route(filter: &str, topic: &str) -> SinkRoute {
         let mut route = Route::new("out".into(), Template::parse(topic, &ZEROMQ).unwrap());

@@ -47,7 +47,7 @@ pub enum TopicSeparator {
 }
 
 /// The syntax of each [`TopicSeparator`], in the order of its variants.
-pub(super) static SYNTAXES: [TopicSyntax; 6] = [
+pub(crate) static SYNTAXES: [TopicSyntax; 6] = [
     ZEROMQ,
     TopicSyntax::new('/'),
     TopicSyntax::new(':'),
@@ -58,7 +58,7 @@ pub(super) static SYNTAXES: [TopicSyntax; 6] = [
 
 impl TopicSeparator {
     /// Returns the syntax of topic frames with this separator.
-    pub(super) fn syntax(self) -> &'static TopicSyntax {
+    pub(crate) fn syntax(self) -> &'static TopicSyntax {
         &SYNTAXES[self as usize]
     }
 }
@@ -81,12 +81,12 @@ pub enum TopicEncoding {
 
 impl TopicEncoding {
     /// Returns whether [`read`](Self::read) succeeds.
-    pub(super) fn accepts(self, frame: &[u8]) -> bool {
+    pub(crate) fn accepts(self, frame: &[u8]) -> bool {
         self != Self::Refuse || str::from_utf8(frame).is_ok()
     }
 
     /// Converts a topic frame to a topic in [`ZEROMQ`] syntax.
-    pub(super) fn read(self, frame: &[u8]) -> Result<Cow<'_, str>, DropCause> {
+    pub(crate) fn read(self, frame: &[u8]) -> Result<Cow<'_, str>, DropCause> {
         match self {
             Self::Refuse => std::str::from_utf8(frame)
                 .map(Cow::Borrowed)
@@ -97,7 +97,7 @@ impl TopicEncoding {
     }
 
     /// Converts a topic in [`ZEROMQ`] syntax to a topic frame.
-    pub(super) fn write(self, name: String) -> Result<Bytes, DropCause> {
+    pub(crate) fn write(self, name: String) -> Result<Bytes, DropCause> {
         let frame = match self {
             Self::Refuse => Ok(name.into_bytes()),
             Self::Hex => HEXLOWER.decode(name.as_bytes()),
@@ -109,7 +109,7 @@ impl TopicEncoding {
 
 /// The result of mapping a subscription prefix to a filter on a weida source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum PrefixCoverage {
+pub(crate) enum PrefixCoverage {
     /// This filter covers the prefix. It is the route's filter or a narrower one.
     Filter(Filter),
     /// No topic of the route can start with the prefix.
@@ -120,7 +120,7 @@ pub(super) enum PrefixCoverage {
 
 /// Finds a filter within `route_filter` that covers `prefix`. The filter may match more topics than
 /// the prefix, because the socket also matches each topic frame against each subscription.
-pub(super) fn cover_prefix(
+pub(crate) fn cover_prefix(
     syntax: &TopicSyntax,
     route_filter: &Filter,
     prefix: &[u8],

@@ -10,22 +10,22 @@ use std::task::Poll;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::{DropCause, Outcome};
 
-use super::SocketPattern;
 use super::input::RouteInput;
-use super::socket_context::SocketContext;
+use crate::bridge::SocketPattern;
+use crate::bridge::socket_context::SocketContext;
 use crate::message::Message;
 
 /// The task of a PULL socket.
 #[derive(Debug)]
-pub(super) struct PullSource {
-    pub(super) socket_context: Arc<SocketContext>,
-    pub(super) input: RouteInput,
+pub(crate) struct PullSource {
+    pub(crate) socket_context: Arc<SocketContext>,
+    pub(crate) input: RouteInput,
 }
 
 impl PullSource {
     /// Reads until `stop` is cancelled. On shutdown, the receive queues are drained. On a reload,
     /// unread messages stay queued for the next route.
-    pub(super) async fn run(mut self, stop: CancellationToken, shutdown: &CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken, shutdown: &CancellationToken) {
         loop {
             let next = async {
                 self.input.flush().await;
@@ -40,7 +40,7 @@ impl PullSource {
             let count = self.read_batch(message);
             // A reload may close the route as soon as this task yields.
             let _: Poll<()> = poll_fn(|cx| Poll::Ready(self.input.poll_flush(cx))).await;
-            super::consume_budget(count).await;
+            crate::bridge::consume_budget(count).await;
         }
         // Peers do not resend the messages that the socket has already received.
         let mut remaining = self.socket_context.socket.shared.unread_messages();

@@ -49,17 +49,17 @@ impl Pattern for Prefix {
 }
 
 /// Returns whether the name that a route gives a stored message is not denied.
-pub(super) fn may_replay(publish: StoredPublish<'_>) -> bool {
+pub(crate) fn may_replay(publish: StoredPublish<'_>) -> bool {
     publish.may_route(|prefix: &Prefix, name| prefix.matches(name.as_bytes()))
 }
 
 /// The permissions of one peer. The default allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Permissions(acl::Permissions<Prefix>);
+pub(crate) struct Permissions(acl::Permissions<Prefix>);
 
 impl Permissions {
     /// Adds up the rules that match the peer of a listener.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         rules: &[AclRule],
         listener: &str,
         tenant: Option<&str>,
@@ -75,7 +75,7 @@ impl Permissions {
     }
 
     /// Returns the permissions of a broker's peer, which the operator configured.
-    pub(super) fn all() -> Self {
+    pub(crate) fn all() -> Self {
         let mut all = Self::default();
         all.0.publish.allow = vec![Prefix("".into())];
         all.0.subscribe = all.0.publish.clone();
@@ -83,33 +83,33 @@ impl Permissions {
     }
 
     /// Returns whether the peer may send a message with this topic.
-    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
+    pub(crate) fn may_publish(&self, topic: &[u8]) -> bool {
         self.0.publish.allows(topic)
     }
 
     /// Returns whether the peer may send some topic.
-    pub(super) fn may_publish_any(&self) -> bool {
+    pub(crate) fn may_publish_any(&self) -> bool {
         self.0.publish.coverage(b"") != Coverage::None
     }
 
     /// Returns whether the peer may send any message, which PULL and ROUTER sockets require.
-    pub(super) fn may_publish_all(&self) -> bool {
+    pub(crate) fn may_publish_all(&self) -> bool {
         self.0.publish.coverage(b"") == Coverage::All
     }
 
     /// Returns whether the name that `route` gives the peer's message is not denied either.
-    pub(super) fn may_route(&self, route: &Route, envelope: &Envelope) -> bool {
+    pub(crate) fn may_route(&self, route: &Route, envelope: &Envelope) -> bool {
         let matches = |prefix: &Prefix, name: &str| prefix.matches(name.as_bytes());
         self.0.may_route(route, envelope, matches)
     }
 
     /// Returns how many of the topics that start with `prefix` the peer may receive.
-    pub(super) fn may_subscribe(&self, prefix: &[u8]) -> Coverage {
+    pub(crate) fn may_subscribe(&self, prefix: &[u8]) -> Coverage {
         self.0.subscribe.coverage(prefix)
     }
 
     /// Returns whether the peer may receive a message with this topic.
-    pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
+    pub(crate) fn may_receive(&self, topic: &[u8]) -> bool {
         self.0.subscribe.allows(topic)
     }
 }

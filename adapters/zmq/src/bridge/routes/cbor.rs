@@ -4,12 +4,12 @@ use bytes::Bytes;
 use ciborium_ll::{Decoder, Encoder, Header};
 
 /// Content type of a payload that holds frames as a CBOR array of byte strings.
-pub(super) const FRAMES_CONTENT_TYPE: &str = "application/zmq-frames+cbor";
+pub(crate) const FRAMES_CONTENT_TYPE: &str = "application/zmq-frames+cbor";
 
 /// Maximum number of frames in a message.
-pub(super) const MAX_FRAMES: usize = 16_384;
+pub(crate) const MAX_FRAMES: usize = 16_384;
 
-pub(super) fn encode(frames: &[Bytes]) -> Bytes {
+pub(crate) fn encode(frames: &[Bytes]) -> Bytes {
     let total_len: usize = frames.iter().map(Bytes::len).sum();
     let mut out = Vec::with_capacity(total_len + 9 * (frames.len() + 1));
     let mut encoder = Encoder::from(&mut out);
@@ -23,7 +23,7 @@ pub(super) fn encode(frames: &[Bytes]) -> Bytes {
 
 /// Decodes a definite-length array of definite-length byte strings without trailing data. The
 /// frames share the payload's memory.
-pub(super) fn decode(payload: &Bytes) -> Option<Vec<Bytes>> {
+pub(crate) fn decode(payload: &Bytes) -> Option<Vec<Bytes>> {
     let mut offset = 0;
     let Header::Array(Some(count)) = read_header(payload, &mut offset)? else {
         return None;

@@ -8,10 +8,10 @@ use weida_bridge::Route;
 use weida_bridge::acl::AclRule;
 use weida_bridge::config::{AuthMethod, Bind, Limits};
 
-use super::cbor::MAX_FRAMES;
-use super::config::OnError;
-use super::input::OVERHEAD_BYTES;
-use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
+use super::OnError;
+use crate::bridge::routes::cbor::MAX_FRAMES;
+use crate::bridge::routes::source::input::OVERHEAD_BYTES;
+use crate::bridge::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
 
@@ -72,7 +72,7 @@ pub enum ListenerAuth {
 
 impl SocketSettings {
     /// Returns [`options`](Self::options) with the values that the adapter depends on.
-    pub(super) fn effective_options(&self) -> SocketOptions {
+    pub(crate) fn effective_options(&self) -> SocketOptions {
         use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         // A drain unbinds first, and then finishes the requests of the connected peers.
         let mut options = self.options.clone().unbind_closes_peers(false);
