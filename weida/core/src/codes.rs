@@ -3,8 +3,6 @@
 //! The codes are plain integers so that the codec does not depend on transport types. The next
 //! unassigned code is 11. See `docs/wire-protocol.md#error-codes`.
 
-use crate::error::StopReason;
-
 /// Graceful close that did not originate in the weida protocol layer.
 pub const NO_ERROR: u64 = 0;
 /// Internal error at the sender of the code.
@@ -44,6 +42,25 @@ pub const fn name(code: u64) -> &'static str {
         RESTARTING => "RESTARTING",
         _ => "UNKNOWN",
     }
+}
+
+/// Reason why the peer stopped or reset a stream. Created by [`stop_reason`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum StopReason {
+    /// The application rejected the transfer.
+    Rejected,
+    /// The peer canceled the transfer.
+    Canceled,
+    /// No endpoint is registered at the path.
+    UnknownEndpoint,
+    /// The endpoint at the path does not accept this kind of stream.
+    Unsupported,
+    /// The endpoint has reached a limit, for example a pair that already has a peer.
+    LimitExceeded,
+    /// The peer is draining or closing.
+    ShuttingDown,
+    /// Any other code.
+    Other(u64),
 }
 
 /// Converts a STOP_SENDING or RESET_STREAM code to a [`StopReason`].

@@ -3,9 +3,10 @@
 //! Variants are organized by outcome rather than by cause, so that an application can determine
 //! whether a failed transfer may have had an effect. See [`Error::is_definite_failure`].
 
-use std::{fmt, io, sync::Arc};
+use std::{fmt, io, str::FromStr, sync::Arc};
 
-use crate::{codes, identity::Fingerprint};
+use crate::codes::{self, StopReason};
+use crate::identity::Fingerprint;
 
 /// Result of a weida operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -164,6 +165,16 @@ impl From<Error> for io::Error {
     }
 }
 
+// This is not in `identity`, because `Error` contains a `Fingerprint`.
+impl FromStr for Fingerprint {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::from_text(text)
+            .ok_or_else(|| Error::InvalidFingerprint(text.chars().take(80).collect()))
+    }
+}
+
 impl From<ErrorCode> for Error {
     fn from(code: ErrorCode) -> Self {
         match code {
@@ -308,25 +319,6 @@ impl ErrorCode {
             _ => return None,
         })
     }
-}
-
-/// Reason why the peer stopped or reset a stream. Created by [`codes::stop_reason`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum StopReason {
-    /// The application rejected the transfer.
-    Rejected,
-    /// The peer canceled the transfer.
-    Canceled,
-    /// No endpoint is registered at the path.
-    UnknownEndpoint,
-    /// The endpoint at the path does not accept this kind of stream.
-    Unsupported,
-    /// The endpoint has reached a limit, for example a pair that already has a peer.
-    LimitExceeded,
-    /// The peer is draining or closing.
-    ShuttingDown,
-    /// Any other code.
-    Other(u64),
 }
 
 /// Formats as `: reason`, or as an empty string if there is no reason.

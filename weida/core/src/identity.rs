@@ -4,11 +4,10 @@
 //! result of authentication: only the transport creates one, never from data sent by a peer. See
 //! `docs/decisions/0006-peer-identity.md`.
 
-use std::{fmt, ops::Deref, str::FromStr};
+use std::{fmt, ops::Deref};
 
 use sha2::{Digest, Sha256};
 
-use crate::error::Error;
 use crate::hex::Hex;
 
 /// SHA-256 digest of a public key: the DER `SubjectPublicKeyInfo` of a leaf certificate.
@@ -33,28 +32,18 @@ impl Fingerprint {
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
-}
 
-impl FromStr for Fingerprint {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self, Error> {
-        let invalid = || Error::InvalidFingerprint(text.chars().take(80).collect());
-        let hex = text
-            .strip_prefix(TEXT_PREFIX)
-            .ok_or_else(invalid)?
-            .as_bytes();
+    /// Parses the text form.
+    pub(crate) fn from_text(text: &str) -> Option<Self> {
+        let hex = text.strip_prefix(TEXT_PREFIX)?.as_bytes();
         if hex.len() != 64 {
-            return Err(invalid());
+            return None;
         }
         let mut digest = [0; 32];
         for (byte, pair) in digest.iter_mut().zip(hex.chunks_exact(2)) {
-            let (Some(high), Some(low)) = (hex_digit(pair[0]), hex_digit(pair[1])) else {
-                return Err(invalid());
-            };
-            *byte = high << 4 | low;
+            *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
         }
-        Ok(Self(digest))
+        Some(Self(digest))
     }
 }
 
@@ -215,6 +204,7 @@ pub(crate) const fn hex_digit(byte: u8) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Error;
 
     const TEXT: &str = "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 

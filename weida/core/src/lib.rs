@@ -33,7 +33,8 @@ pub use addr::{
     MAX_PIPE_NAME_BYTES, MAX_SOCKET_PATH_BYTES, PipeAddr, SCHEME, SCHEME_INPROC, SCHEME_PIPE,
     SCHEME_UNIX, UnixAddr, validate_endpoint_path,
 };
-pub use error::{CloseReason, Error, ErrorCode, LossCause, Result, StopReason};
+pub use codes::StopReason;
+pub use error::{CloseReason, Error, ErrorCode, LossCause, Result};
 pub use filter::{Filter, FilterError};
 pub use guarantee::{
     Acknowledgement, Backpressure, Deduplication, DeliveryLevel, Durability, GuaranteeError,
