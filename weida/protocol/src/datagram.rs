@@ -12,7 +12,9 @@
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
-use crate::{error::EncodeError, frame::Decoded, varint};
+use crate::decoded::Decoded;
+use crate::error::EncodeError;
+use crate::varint;
 
 /// Maximum size of a datagram on a local transport, in bytes.
 pub const LOCAL_MAX_DATAGRAM: usize = 1200;

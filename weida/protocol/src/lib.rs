@@ -31,6 +31,7 @@
 pub mod caps;
 mod cbor;
 pub mod datagram;
+mod decoded;
 mod error;
 pub mod extension;
 pub mod frame;
@@ -45,11 +46,12 @@ pub use datagram::{
     DatagramRecords, LOCAL_MAX_DATAGRAM, RecordTooLong, encode_datagram_record, flow_prefix,
     segment_datagram, split_flow_datagram, split_segment_datagram,
 };
+pub use decoded::Decoded;
 pub use error::{DecodeError, EncodeError};
 pub use extension::{ExtensionError, ExtensionItem, ExtensionValue, Extensions, ExtensionsBuf};
 pub use frame::{
-    Decoded, FrameHead, FrameHeadRef, FrameKind, FramePosition, HeadDecoder, MAGIC,
-    MAX_PREAMBLE_LEN, Preamble, decode_head, decode_preamble, encode_frame,
+    FrameHead, FrameHeadRef, FrameKind, FramePosition, HeadDecoder, MAGIC, MAX_PREAMBLE_LEN,
+    Preamble, decode_head, decode_preamble, encode_frame,
 };
 pub use header::{
     CreditHeader, CursorHeader, CursorRecord, DataHeader, EncodeBuf, ErrorHeader, FlowHeader,

@@ -14,7 +14,7 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::frame::Decoded;
+use crate::decoded::Decoded;
 
 /// Length of a group token.
 pub const TOKEN_LEN: usize = 16;

@@ -11,7 +11,8 @@
 
 use bytes::BufMut;
 
-use crate::{error::EncodeError, frame::Decoded};
+use crate::decoded::Decoded;
+use crate::error::EncodeError;
 
 /// Largest value: 2^62 - 1.
 pub const MAX: u64 = (1 << 62) - 1;

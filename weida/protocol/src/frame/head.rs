@@ -3,7 +3,8 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{Decoded, FrameKind, MAGIC, MAX_PREAMBLE_LEN, Preamble, decode_preamble};
+use super::{FrameKind, MAGIC, MAX_PREAMBLE_LEN, Preamble, decode_preamble};
+use crate::decoded::Decoded;
 use crate::{
     error::{DecodeError, EncodeError},
     header::{EncodeBuf, FrameHeader},

@@ -17,26 +17,12 @@ mod kind;
 pub use head::{FrameHead, FrameHeadRef, HeadDecoder, decode_head, encode_frame};
 pub use kind::{FrameKind, FramePosition};
 
-use crate::{error::DecodeError, varint};
+use crate::{decoded::Decoded, error::DecodeError, varint};
 
 /// First byte sent in each direction of every stream.
 pub const MAGIC: u8 = 0x57;
 /// Maximum length of a preamble: magic, kind and an 8-byte varint.
 pub const MAX_PREAMBLE_LEN: usize = 2 + varint::MAX_ENCODED_LEN;
-
-/// Result of decoding valid but possibly incomplete input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decoded<T> {
-    /// A complete value.
-    Value {
-        /// The value.
-        value: T,
-        /// Number of input bytes consumed.
-        consumed: usize,
-    },
-    /// The input is incomplete; at least this many more bytes are needed.
-    NeedMore(usize),
-}
 
 /// Frame kind and header length at the start of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,10 @@
 use weida_core::CursorLevel;
 
 use super::{EncodeBuf, FrameHeader, require};
-use crate::{
-    cbor::{Reader, Writer},
-    error::{DecodeError, EncodeError},
-    frame::Decoded,
-    varint,
-};
+use crate::cbor::{Reader, Writer};
+use crate::decoded::Decoded;
+use crate::error::{DecodeError, EncodeError};
+use crate::varint;
 
 /// Maximum length of a record: two 8-byte varints.
 pub const MAX_CURSOR_RECORD_LEN: usize = 2 * varint::MAX_ENCODED_LEN;

@@ -7,13 +7,10 @@
 //! ```
 
 use super::{EncodeBuf, FrameHeader, count_present};
-use crate::{
-    caps,
-    cbor::{Reader, Writer},
-    error::{DecodeError, EncodeError},
-    frame::Decoded,
-    varint,
-};
+use crate::cbor::{Reader, Writer};
+use crate::decoded::Decoded;
+use crate::error::{DecodeError, EncodeError};
+use crate::{caps, varint};
 
 /// Header of a REPORT stream: an empty map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
