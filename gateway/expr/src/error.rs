@@ -5,7 +5,7 @@ use std::ops::Range;
 use cel::ExecutionError;
 use weida_bridge::{DropCause, HeadersError};
 
-use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_STEPS};
+use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_STEPS, VARIABLES};
 
 /// The error for an expression that cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,7 +72,7 @@ impl CompileProblem {
                 return format!(
                     "write `json.{name}` for a field of the payload, or \"{name}\" for text; the \
                      variables are `{}`",
-                    crate::scope::VARIABLES.join("`, `")
+                    VARIABLES.join("`, `")
                 );
             }
             Self::Syntax(_) | Self::ParserFailed => {

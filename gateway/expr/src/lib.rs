@@ -32,6 +32,18 @@ pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 
+/// The variables that an expression can read.
+const VARIABLES: [&str; 8] = [
+    "json",
+    "cbor",
+    "payload",
+    "topic",
+    "segments",
+    "headers",
+    "content_type",
+    "principal",
+];
+
 /// Maximum length of an expression, in bytes.
 const MAX_EXPRESSION_BYTES: usize = 8192;
 /// Maximum depth of an expression's syntax tree. It bounds the interpreter's stack.

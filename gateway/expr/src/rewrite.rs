@@ -12,8 +12,7 @@ use cel::common::ast::{
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::scope::VARIABLES;
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, VARIABLES};
 
 /// The variable in which the macros of CEL collect their result.
 const ACCUMULATOR: &str = "@result";

@@ -14,18 +14,6 @@ use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
 
-/// The variables that an expression can read.
-pub(crate) const VARIABLES: [&str; 8] = [
-    "json",
-    "cbor",
-    "payload",
-    "topic",
-    "segments",
-    "headers",
-    "content_type",
-    "principal",
-];
-
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
     envelope: &'a Envelope,
