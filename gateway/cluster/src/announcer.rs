@@ -1,34 +1,24 @@
-//! Keeps the [`Roster`] and the members log up to date with each other.
+//! Keeps the roster and the members log up to date with each other.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::store::ReplicatedLog;
 
 use crate::members_log::{Cursor, Phase, check_shard_count, last_shard_count};
-use crate::roster::Roster;
-use crate::{ClusterError, Coordinator, Failure, PAUSE};
+use crate::roster::SharedRoster;
+use crate::{ClusterError, Failure, PAUSE, ShardStorage};
 
 /// The longest random pause after another gateway's append came first.
 const MAX_JITTER: Duration = Duration::from_millis(20);
 
-/// The roster, and the signals between the coordinator and its announcer.
-#[derive(Debug)]
-pub(crate) struct SharedRoster {
-    pub(crate) roster: Mutex<Roster>,
-    /// Wakes the coordinator.
-    pub(crate) changed: Notify,
-    /// Wakes the announcer.
-    pub(crate) urgent: Notify,
-}
-
 struct Announcer<'a> {
-    coordinator: &'a Coordinator,
+    members_log: &'a Arc<dyn ReplicatedLog>,
+    storage: &'a dyn ShardStorage,
+    shards: usize,
     membership: &'a SharedRoster,
     cursor: Option<Cursor>,
     first_shard_log: Option<Arc<dyn ReplicatedLog>>,
@@ -38,12 +28,16 @@ struct Announcer<'a> {
 
 /// Reads and appends announcements until it has announced that this gateway has left.
 pub(crate) async fn announce(
-    coordinator: &Coordinator,
+    members_log: &Arc<dyn ReplicatedLog>,
+    storage: &dyn ShardStorage,
+    shards: usize,
     membership: &SharedRoster,
 ) -> Result<(), ClusterError> {
     let mut rng = StdRng::seed_from_u64(membership.roster.lock().own.id);
     let mut announcer = Announcer {
-        coordinator,
+        members_log,
+        storage,
+        shards,
         membership,
         cursor: None,
         first_shard_log: None,
@@ -73,11 +67,11 @@ pub(crate) async fn announce(
 impl Announcer<'_> {
     /// Reads the log, and appends an announcement if one is due. Returns the committed phase.
     async fn step(&mut self) -> Result<Option<Phase>, Failure> {
-        let (coordinator, roster) = (self.coordinator, &self.membership.roster);
+        let roster = &self.membership.roster;
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             None => {
-                let (cursor, history) = Cursor::open(Arc::clone(&coordinator.members_log)).await?;
+                let (cursor, history) = Cursor::open(Arc::clone(self.members_log)).await?;
                 for announcement in history {
                     roster.lock().observe(announcement, true, Instant::now());
                 }
@@ -98,11 +92,11 @@ impl Announcer<'_> {
             if stored.is_none() {
                 let log = match &self.first_shard_log {
                     Some(log) => log,
-                    None => (self.first_shard_log).insert(coordinator.storage.open(0).await?.0),
+                    None => (self.first_shard_log).insert(self.storage.open(0).await?.0),
                 };
                 stored = last_shard_count(&**log).await?;
             }
-            check_shard_count(coordinator.shards, stored)?;
+            check_shard_count(self.shards, stored)?;
         }
         let sent_at = Instant::now();
         let own = {
@@ -114,7 +108,7 @@ impl Announcer<'_> {
             roster.own.clone()
         };
         let phase = own.phase;
-        if !cursor.append(coordinator.shards, Some(own)).await? {
+        if !cursor.append(self.shards, Some(own)).await? {
             (roster.lock().is_urgent, self.was_rejected) = (true, true);
             return Ok(None);
         }

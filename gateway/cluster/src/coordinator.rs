@@ -16,9 +16,9 @@ use tracing::{Instrument as _, info, warn};
 use weida_bridge::BoxFuture;
 use weida_bridge::store::ReplicatedLog;
 
-use crate::announcer::{SharedRoster, announce};
+use crate::announcer::announce;
 use crate::members_log::{Announcement, Phase, Role};
-use crate::roster::Roster;
+use crate::roster::{Roster, SharedRoster};
 use crate::shard::{LocalShard, ShardTask};
 use crate::view::View;
 use crate::{
@@ -71,8 +71,8 @@ pub struct CoordinatorError {
 }
 
 /// The state of a running coordinator.
-struct Driver<W> {
-    coordinator: Arc<Coordinator>,
+struct Driver<'a, W> {
+    coordinator: &'a Coordinator,
     membership: Arc<SharedRoster>,
     owned: mpsc::Sender<OwnedShard>,
     leave: CancellationToken,
@@ -133,9 +133,8 @@ impl Coordinator {
             changed: Notify::new(),
             urgent: Notify::new(),
         });
-        let coordinator = Arc::new(self);
         let mut driver = Driver {
-            coordinator: Arc::clone(&coordinator),
+            coordinator: &self,
             membership: Arc::clone(&membership),
             owned,
             leave: leave.child_token(),
@@ -148,7 +147,8 @@ impl Coordinator {
             tasks: JoinSet::new(),
             wrap,
         };
-        let mut announcer = pin!(announce(&coordinator, &membership));
+        let announcer = announce(&self.members_log, &*self.storage, self.shards, &membership);
+        let mut announcer = pin!(announcer);
         let result = tokio::select! {
             biased;
             result = driver.run() => result,
@@ -167,7 +167,7 @@ impl Coordinator {
     }
 }
 
-impl<W: Fn(Task) -> Task> Driver<W> {
+impl<W: Fn(Task) -> Task> Driver<'_, W> {
     async fn run(&mut self) -> Result<(), CoordinatorError> {
         loop {
             let pause = self.reconcile(Instant::now());
@@ -301,7 +301,10 @@ impl<W: Fn(Task) -> Task> Driver<W> {
         let task = ShardTask {
             index,
             local: Arc::clone(self.local.entry(index).or_default()),
-            coordinator: Arc::clone(&self.coordinator),
+            storage: Arc::clone(&self.coordinator.storage),
+            profile: self.coordinator.profile.clone(),
+            lease: self.coordinator.lease,
+            log_slack: self.coordinator.log_slack,
             membership: Arc::clone(&self.membership),
             owned: self.owned.clone(),
             leave: self.leave.clone(),

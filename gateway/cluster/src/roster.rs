@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -24,6 +26,16 @@ const MAX_DELAYS: u32 = 3;
 
 /// The number of restarted gateways that are remembered.
 const MAX_ENDED: usize = 256;
+
+/// The roster, and the signals between the coordinator and its announcer.
+#[derive(Debug)]
+pub(crate) struct SharedRoster {
+    pub(crate) roster: Mutex<Roster>,
+    /// Wakes the coordinator.
+    pub(crate) changed: Notify,
+    /// Wakes the announcer.
+    pub(crate) urgent: Notify,
+}
 
 /// How recently a peer has announced itself. Any announcement makes it `Responsive` again.
 ///

@@ -13,9 +13,9 @@ use tracing::info;
 use weida_bridge::store::ReplicatedLog;
 use weida_bridge::{BoxFuture, Store};
 
-use crate::announcer::SharedRoster;
 use crate::members_log::{Role, ShardReport};
-use crate::{ClusterError, Coordinator, Member, PAUSE, StatusCell};
+use crate::roster::SharedRoster;
+use crate::{ClusterError, Member, PAUSE, Profile, StatusCell};
 
 /// The longest pause between two reads of an idle log whose owner is responsive.
 const MAX_IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -103,7 +103,10 @@ impl LocalShard {
 pub(crate) struct ShardTask {
     pub(crate) index: usize,
     pub(crate) local: Arc<LocalShard>,
-    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) storage: Arc<dyn ShardStorage>,
+    pub(crate) profile: Profile,
+    pub(crate) lease: Duration,
+    pub(crate) log_slack: u64,
     pub(crate) membership: Arc<SharedRoster>,
     pub(crate) owned: mpsc::Sender<OwnedShard>,
     pub(crate) leave: CancellationToken,
@@ -112,18 +115,18 @@ pub(crate) struct ShardTask {
 impl ShardTask {
     /// Runs until the follower is stopped, or the shard is released.
     pub(crate) async fn run(self) -> Result<(), ClusterError> {
-        let (index, local, coordinator) = (self.index, &*self.local, &*self.coordinator);
-        let (log, copy) = coordinator.storage.open(index).await?;
+        let (index, local) = (self.index, &*self.local);
+        let (log, copy) = self.storage.open(index).await?;
         let member = Member {
             log,
             copy,
-            profile: coordinator.profile.clone(),
-            lease: coordinator.lease,
-            log_slack: coordinator.log_slack,
+            profile: self.profile,
+            lease: self.lease,
+            log_slack: self.log_slack,
             status: Arc::clone(&local.status),
         };
         // This must stay well below the time that a compaction waits for followers.
-        let pause = (coordinator.lease / 40).clamp(PAUSE, MAX_IDLE_PAUSE);
+        let pause = (self.lease / 40).clamp(PAUSE, MAX_IDLE_PAUSE);
         let idle = || timeout(pause, local.poll.notified());
         let has_ended = |id| self.membership.roster.lock().has_ended(id);
         let owner = tokio::select! {
