@@ -2,7 +2,6 @@
 
 use std::io::{self, ErrorKind};
 
-use crate::message::Message;
 use crate::z85::Z85Error;
 
 /// Error returned by socket and context methods. The equivalent libzmq error code is given in
@@ -204,27 +203,5 @@ impl From<Error> for io::Error {
 impl From<Z85Error> for io::Error {
     fn from(error: Z85Error) -> Self {
         Error::from(error).into()
-    }
-}
-
-/// Error returned by `try_send`. It contains the message that could not be queued.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
-pub struct TrySendError {
-    /// The cause of the failure.
-    pub reason: Error,
-    /// The unsent message.
-    pub message: Message,
-}
-
-impl From<TrySendError> for Error {
-    fn from(error: TrySendError) -> Self {
-        error.reason
-    }
-}
-
-impl From<TrySendError> for io::Error {
-    fn from(error: TrySendError) -> Self {
-        error.reason.into()
     }
 }

@@ -99,7 +99,6 @@
 
 #[cfg(feature = "bridge")]
 pub mod bridge;
-mod context;
 mod core;
 mod endpoint;
 mod engine;
@@ -114,10 +113,11 @@ mod zap;
 pub mod zmtp;
 
 pub use bytes::Bytes;
-pub use context::{Context, ContextOptions};
 pub use core::{Counters, PeerSnapshot, Traffic};
 pub use engine::EndpointState;
-pub use error::{Error, TrySendError};
+pub use engine::context::{Context, ContextOptions};
+pub use error::Error;
+pub use message::TrySendError;
 pub use message::{IntoFrame, Message, PeerInfo};
 pub use monitor::{EventKind, MONITOR_QUEUE_CAPACITY, MonitorEvent, MonitorStream};
 pub use options::{

@@ -5,17 +5,11 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{self, Poll, Waker};
-use std::time::Duration;
 
 use futures_core::Stream;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::context::Context;
-use crate::error::Error;
-use crate::message::{Message, PeerInfo};
-use crate::options::SocketOptions;
-use crate::socket::PairSocket;
-use crate::socket::handle::SocketHandle;
+use crate::message::PeerInfo;
 
 /// Maximum number of events queued per monitor. The oldest event is dropped first.
 pub const MONITOR_QUEUE_CAPACITY: usize = 1024;
@@ -153,7 +147,7 @@ impl MonitorStream {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.0.queue.lock().stopped
     }
 
@@ -218,48 +212,4 @@ impl MonitorHub {
             wake_receiver(queue);
         }
     }
-}
-
-/// Binds a PAIR socket to an `inproc` endpoint and sends events on it in libzmq's encoding.
-pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, kinds: EventKind) -> Result<(), Error> {
-    if !endpoint.starts_with("inproc://") {
-        return Err(Error::InvalidEndpoint {
-            endpoint: endpoint.to_owned(),
-            reason: "a monitor endpoint must use inproc://",
-        });
-    }
-    let context = Context {
-        inner: Arc::clone(&handle.shared.context),
-    };
-    let options = SocketOptions {
-        send_timeout: Some(SEND_TIMEOUT),
-        ..SocketOptions::default()
-    };
-    let pair = PairSocket::with_options(&context, options)?;
-    pair.bind(endpoint)?;
-    // libzmq's encoding has 16 bits, which excludes the extensions.
-    let mut events = handle.monitor(kinds & EventKind::from_bits_truncate(u16::MAX.into()));
-    handle.shared.context.spawn(async move {
-        while let Some(event) = events.next().await {
-            let message = encode(&event);
-            // While no peer is connected, events wait in the bounded queue. They are dropped when
-            // the socket closes.
-            while let Err(error) = pair.send(message.clone()).await {
-                if error != Error::Again || events.is_stopped() {
-                    return;
-                }
-            }
-        }
-    })
-}
-
-/// How long the last events of a closed socket wait for a peer.
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-
-fn encode(event: &MonitorEvent) -> Message {
-    let kind = u16::try_from(event.kind.bits()).unwrap_or(0);
-    let mut head = Vec::with_capacity(6);
-    head.extend(kind.to_ne_bytes());
-    head.extend(event.value.to_ne_bytes());
-    Message::multipart([head, event.endpoint.clone().into_bytes()])
 }

@@ -1,6 +1,7 @@
 //! Authenticates a peer during the handshake, using built-in credential lists or ZAP (27/ZAP).
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,13 +10,20 @@ use tokio::time::Instant;
 use super::gate::GatedConnection;
 use super::stream::Stream;
 use super::{SharedSocket, inproc};
-use crate::context::Context;
 use crate::core::PeerOrigin;
+use crate::engine::context::Context;
+use crate::error::Error;
 use crate::message::Message;
 use crate::options::{CurveAuth, PlainAuth, Security};
-use crate::socket::DealerSocket;
 use crate::zap::{ZAP_ENDPOINT, ZapHandler, ZapReply, ZapRequest, decode_reply};
 use crate::zmtp::{Credentials, Metadata, ProtocolCode};
+
+/// A function that sends a request to the ZAP handler socket of a context. It needs a DEALER socket,
+/// so the `socket` module provides it.
+pub(crate) type ZapClient = fn(Context, Message) -> ZapResponse;
+
+/// The reply that a [`ZapClient`] waits for.
+pub(crate) type ZapResponse = Pin<Box<dyn Future<Output = Result<Message, Error>> + Send>>;
 
 /// The result of authenticating a peer.
 #[derive(Debug)]
@@ -136,15 +144,10 @@ async fn call_zap_socket(
     let context = Context {
         inner: Arc::clone(&shared.context),
     };
-    let zap_error = |_| ProtocolCode::ZAP_UNSPECIFIED;
-    let dealer = DealerSocket::new(&context).map_err(zap_error)?;
-    dealer.connect(ZAP_ENDPOINT).map_err(zap_error)?;
     let request_id = Bytes::copy_from_slice(&rand::random::<[u8; 8]>());
-    dealer
-        .send(Message::multipart(request.to_frames(&request_id)))
-        .await
-        .map_err(zap_error)?;
-    let reply = dealer.recv().await.map_err(zap_error)?;
+    let request = Message::multipart(request.to_frames(&request_id));
+    let reply = (shared.zap_client)(context, request).await;
+    let reply = reply.map_err(|_| ProtocolCode::ZAP_UNSPECIFIED)?;
     decode_reply(reply.frames(), &request_id)
 }
 

@@ -14,9 +14,9 @@ use super::{
     EndpointPhase, EndpointState, SharedSocket, YieldCounter, is_lingering, linger_expired,
     linger_started,
 };
-use crate::context::ContextInner;
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, NewPeer, OutboundStatus, PeerKey};
+use crate::engine::context::ContextInner;
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;

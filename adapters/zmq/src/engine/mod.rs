@@ -2,6 +2,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod connect;
+pub(crate) mod context;
 pub(crate) mod driver;
 mod exit;
 pub(crate) mod gate;
@@ -24,8 +25,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::exit::{ExitQueue, LingeringTask};
-use crate::context::ContextInner;
 use crate::core::{DirectWrite, PeerSnapshot, PrefetchBuffer, Received, SocketCore};
+use crate::engine::context::ContextInner;
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorHub};
@@ -90,6 +91,7 @@ pub(crate) struct SharedSocket {
     pub(crate) endpoints: Mutex<Vec<EndpointEntry>>,
     pub(crate) monitors: MonitorHub,
     pub(crate) context: Arc<ContextInner>,
+    zap_client: auth::ZapClient,
     /// Set before the socket binds or connects.
     pub(crate) gate: OnceLock<Arc<dyn gate::Gate>>,
 }
@@ -106,6 +108,7 @@ impl SharedSocket {
         kind: SocketType,
         options: SocketOptions,
         context: Arc<ContextInner>,
+        zap_client: auth::ZapClient,
     ) -> Self {
         let core = SocketCore::new(kind, options.clone());
         Self {
@@ -120,6 +123,7 @@ impl SharedSocket {
             endpoints: Mutex::default(),
             monitors: MonitorHub::default(),
             context,
+            zap_client,
             gate: OnceLock::new(),
         }
     }

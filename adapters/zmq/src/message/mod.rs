@@ -301,3 +301,25 @@ pub struct PeerInfo {
     )]
     pub(crate) login: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }
+
+/// Error returned by `try_send`. It contains the message that could not be queued.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct TrySendError {
+    /// The cause of the failure.
+    pub reason: Error,
+    /// The unsent message.
+    pub message: Message,
+}
+
+impl From<TrySendError> for Error {
+    fn from(error: TrySendError) -> Self {
+        error.reason
+    }
+}
+
+impl From<TrySendError> for std::io::Error {
+    fn from(error: TrySendError) -> Self {
+        error.reason.into()
+    }
+}

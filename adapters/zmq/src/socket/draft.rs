@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::handle::into_message;
 use super::macros::{impl_recv, socket};
-use crate::error::{Error, TrySendError};
+use crate::error::Error;
+use crate::message::TrySendError;
 use crate::message::{IntoFrame, Message};
 use crate::zmtp::is_valid_group;
 

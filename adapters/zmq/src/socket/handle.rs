@@ -11,16 +11,18 @@ use parking_lot::MutexGuard;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::inproc::request_zap;
 use super::poll::PollState;
-use crate::context::Context;
 use crate::core::{Counters, PeerSnapshot, Received, SocketCore};
 use crate::endpoint::{Endpoint, EndpointRole};
+use crate::engine::context::Context;
 use crate::engine::{
     EndpointEntry, EndpointPhase, EndpointState, SharedSocket, connect, deadline_after, inproc,
     listen,
 };
-use crate::error::{Error, TrySendError};
+use crate::error::Error;
 use crate::message::Message;
+use crate::message::TrySendError;
 use crate::monitor::{EventKind, MonitorStream};
 use crate::options::{LiveOption, SocketOptions};
 use crate::zap::ZAP_ENDPOINT;
@@ -107,7 +109,8 @@ impl SocketHandle {
     ) -> Result<Self, Error> {
         options.validate(kind)?;
         context.inner.acquire_socket_slot()?;
-        let shared = Arc::new(SharedSocket::new(kind, options, Arc::clone(&context.inner)));
+        let shared = SharedSocket::new(kind, options, Arc::clone(&context.inner), request_zap);
+        let shared = Arc::new(shared);
         context.inner.register(&shared);
         Ok(Self {
             poll: PollState::default(),

@@ -138,7 +138,7 @@ macro_rules! socket {
                 endpoint: impl AsRef<str>,
                 kinds: $crate::EventKind,
             ) -> Result<(), $crate::Error> {
-                $crate::monitor::serve(&self.handle, endpoint.as_ref(), kinds)
+                $crate::socket::inproc::serve_monitor(&self.handle, endpoint.as_ref(), kinds)
             }
 
             /// Changes an option of the open socket.

@@ -3,8 +3,9 @@
 use super::handle::into_message;
 use super::macros::socket;
 use super::traits::{impl_recv_traits, impl_send_traits};
-use crate::error::{Error, TrySendError};
+use crate::error::Error;
 use crate::message::Message;
+use crate::message::TrySendError;
 
 socket! {
     /// A REQ socket: alternates between sending a request and receiving its reply.

@@ -1,7 +1,8 @@
 //! The traits that all sending and all receiving sockets share.
 
-use crate::error::{Error, TrySendError};
+use crate::error::Error;
 use crate::message::Message;
+use crate::message::TrySendError;
 
 /// A socket that sends messages.
 ///
