@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 use tracing::debug;
 use weida_bridge::config::ClientTlsConfig;
 
-use crate::verifier::CertificateRefusal;
+use crate::tls::verifier::CertificateRefusal;
 use crate::{BrokerUrl, Disconnect, DisconnectKind, Stream, tls, websocket};
 
 /// The delay before the next IP address of a host is tried as well (RFC 8305 §5).

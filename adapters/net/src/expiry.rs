@@ -1,19 +1,11 @@
 //! Extracts the expiry time of an X.509 certificate, which rustls does not expose.
 
-use std::path::Path;
 use std::time::SystemTime;
 
 use crate::certificate::{element, validity};
-use crate::tls::read_certificates;
 
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
-
-/// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
-#[must_use]
-pub fn certificate_expiry(path: &Path) -> Option<SystemTime> {
-    not_after(read_certificates(path).ok()?.first()?)
-}
 
 /// Returns the `notAfter` field of a DER certificate (RFC 5280 §4.1).
 pub(crate) fn not_after(der: &[u8]) -> Option<SystemTime> {

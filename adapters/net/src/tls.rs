@@ -3,9 +3,12 @@
 //! Every configuration offers TLS 1.2 and 1.3 with the `ring` provider. The process-wide default
 //! provider is neither used nor set.
 
+pub(crate) mod verifier;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use rustls::client::WantsClientCert;
 use rustls::crypto::{CryptoProvider, ring};
@@ -16,9 +19,10 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use weida_bridge::config::{Alpn, ClientTlsConfig, MIB, files};
 
+use self::verifier::BrokerVerifier;
 use crate::InvalidPin;
 use crate::certificate::public_key;
-use crate::verifier::BrokerVerifier;
+use crate::expiry::not_after;
 
 /// The reason why TLS could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -194,4 +198,10 @@ pub(crate) fn parse_pem<T: PemObject>(
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
+}
+
+/// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
+#[must_use]
+pub fn certificate_expiry(path: &Path) -> Option<SystemTime> {
+    not_after(read_certificates(path).ok()?.first()?)
 }
