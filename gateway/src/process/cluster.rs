@@ -245,13 +245,12 @@ pub(super) fn check_standalone(config: &Config) -> Result<(), RunError> {
 /// Refuses to join while the gateway has a store of its own.
 fn check_imported(cluster: &ClusterConfig) -> Result<(), RunError> {
     let store = &cluster.standalone_store;
-    let old = [store.clone(), store.with_added_extension("redb")];
-    match old.iter().find(|path| path.exists()) {
-        None => Ok(()),
-        Some(old) => Err(RunError::storage(format!(
-            "{} may hold messages from before this gateway was in a cluster; run \
-             `weida-gateway cluster import`, or move it away",
-            old.display()
-        ))),
+    if !store.exists() {
+        return Ok(());
     }
+    Err(RunError::storage(format!(
+        "{} may hold messages from before this gateway was in a cluster; run \
+         `weida-gateway cluster import`, or move it away",
+        store.display()
+    )))
 }

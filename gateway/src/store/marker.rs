@@ -5,9 +5,9 @@ use std::path::Path;
 
 use tracing::error;
 use weida_bridge::metrics::MetricsScope;
-use weida_store::{Directory, FolderState, folder_state};
+use weida_store::{Directory, FileSystem as _, is_store_file};
 
-use super::{Settings, StoreEngine, StoreMetrics, migrate};
+use super::{Settings, StoreEngine, StoreMetrics};
 
 /// The file in `data_dir` that shows that a store has been used. It holds the store's path.
 const MARKER: &str = "last-store-path";
@@ -18,11 +18,11 @@ pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics
     else {
         return;
     };
-    let is_empty = match folder_state(&Directory::new(&settings.path)) {
-        Ok(state) => state == FolderState::Empty,
+    let is_empty = match Directory::new(&settings.path).list() {
+        Ok(files) => !files.iter().any(|(name, _)| is_store_file(name)),
         Err(_) => !settings.path.exists(),
     };
-    if is_empty && migrate::old_file(&settings.path).is_none() {
+    if is_empty {
         error!(
             code = "STO011",
             path = %settings.path.display(),

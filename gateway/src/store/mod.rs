@@ -11,7 +11,6 @@
 //! | `disk` | The [`Store`], and the check of all records after the start |
 //! | `writer` | Group commit, size limits and the schedule of maintenance |
 //! | `marker` | Notices at startup that the store is gone |
-//! | `migrate` | Converts the file of earlier versions |
 //! | `tools` | The operations of the `store` command |
 //!
 //! The engine `memory` is [`weida_bridge::MemoryStore`].
@@ -32,7 +31,6 @@ pub use metrics::StoreMetrics;
 mod disk;
 mod marker;
 mod metrics;
-mod migrate;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tools;
@@ -118,18 +116,6 @@ pub(crate) enum FolderError {
          the data with `weida-gateway store repair --start-empty`"
     )]
     Unreadable(Box<dyn std::error::Error + Send + Sync>),
-    #[error(
-        "{} is the store of an earlier version. Start the gateway, or run `weida-gateway store \
-         repair`, to convert it",
-        .0.display()
-    )]
-    NotMigrated(PathBuf),
-    #[error(
-        "{} is the store of an earlier version, but a store in the current format is in use too. \
-         Move the one that you do not need away",
-        .0.display()
-    )]
-    TwoStores(PathBuf),
     #[error("{} is not empty; choose a new folder", .0.display())]
     NotEmpty(PathBuf),
     #[error("{} is the store itself, not a backup", .0.display())]
@@ -146,15 +132,13 @@ impl From<weida_store::Error> for FolderError {
     }
 }
 
-/// Opens the configured store, after converting the file of an earlier version. Damage is logged
-/// and counted, and costs only the damaged records.
+/// Opens the configured store. Damage is logged and counted, and costs only the damaged records.
 ///
 /// # Errors
 /// Fails if the path cannot be used, or if the store is unreadable or from a later release.
 pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store>, OpenError> {
     let config = writer::WriterConfig::new(settings, metrics);
     let open_log = || -> Result<_, FolderError> {
-        migrate::migrate(&settings.path)?;
         create_store_dir(&settings.path)?;
         let folder = Directory::new(&settings.path).with_syncs(settings.sync != SyncMode::Off);
         disk::DiskStore::open(Arc::new(folder.exclusive()?), config)

@@ -11,7 +11,7 @@ use weida_store::{
     Damage, DamageKind, Directory, FileSystem as _, Import, Options, Reader, Writer, is_store_file,
 };
 
-use super::{FolderError, create_private_dir, create_store_dir, is_state, migrate, sync_parent};
+use super::{FolderError, create_private_dir, create_store_dir, is_state, sync_parent};
 
 /// Bytes per write while copying.
 const PAGE_BYTES: u64 = 1 << 20;
@@ -61,9 +61,6 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn open(folder: &Path) -> Result<Self, FolderError> {
-        if let Some(file) = migrate::old_file(folder) {
-            return Err(FolderError::NotMigrated(file));
-        }
         if !folder.try_exists()? {
             return Err(weida_store::Error::Missing.into());
         }
@@ -118,7 +115,7 @@ impl Snapshot {
             done += rows.len() as u64;
             progress(done, total);
         }
-        import.finish(0)?;
+        import.finish()?;
         Ok(copied)
     }
 }
@@ -131,21 +128,13 @@ pub(crate) fn open_backup(source: &Path, folder: &Path) -> Result<Snapshot, Fold
     Snapshot::open(source)
 }
 
-/// Converts the file of an earlier version, removes the damaged rows and rewrites the damaged
-/// segments. An interrupted repair can be repeated.
+/// Removes the damaged rows and rewrites the damaged segments. An interrupted repair can be
+/// repeated.
 pub(crate) fn repair(folder: &Path, progress: Progress<'_>) -> Result<Findings, FolderError> {
-    let records = migrate::migrate(folder)?;
     if !folder.try_exists()? {
         return Err(weida_store::Error::Missing.into());
     }
     let findings = Findings::default();
-    if records > 0 {
-        findings.add(&Damage {
-            kind: DamageKind::Lost,
-            file: "the file of the earlier version".to_owned(),
-            records,
-        });
-    }
     let fs = Arc::new(Directory::new(folder).skipping_bad_sectors().exclusive()?);
     let mut writer = Writer::open(fs, findings.options())?;
     verify(writer.reader(), progress)?;
@@ -157,7 +146,7 @@ pub(crate) fn repair(folder: &Path, progress: Progress<'_>) -> Result<Findings, 
 /// Replaces the store by an empty one, and returns the folder that now holds the previous store.
 pub(crate) fn start_empty(folder: &Path) -> Result<Option<PathBuf>, FolderError> {
     let (import, previous) = replace(folder)?;
-    import.finish(0)?;
+    import.finish()?;
     Ok(previous)
 }
 
@@ -171,7 +160,6 @@ fn verify(reader: &Reader, progress: Progress<'_>) -> Result<(), FolderError> {
 /// Begins to replace a store. Its files move to a subfolder, because the folder itself may be a
 /// mount point.
 fn replace(folder: &Path) -> Result<(Import, Option<PathBuf>), FolderError> {
-    let old_file = migrate::make_way(folder)?;
     create_store_dir(folder)?;
     let fs = Arc::new(Directory::new(folder).exclusive()?);
     let names = fs.list()?.into_iter().map(|(name, _)| name);
@@ -179,13 +167,13 @@ fn replace(folder: &Path) -> Result<(Import, Option<PathBuf>), FolderError> {
     let files: Vec<_> = files.map(|name| folder.join(name)).collect();
     let mut unused = (1..u32::MAX).map(|number| folder.join(format!("replaced-{number}")));
     let previous = unused.find(|previous| !previous.exists());
-    let previous = previous.filter(|_| !files.is_empty() || old_file.is_some());
+    let previous = previous.filter(|_| !files.is_empty());
     let preserve = || -> io::Result<()> {
         let Some(previous) = &previous else {
             return Ok(());
         };
         create_private_dir(previous)?;
-        for file in files.iter().chain(&old_file) {
+        for file in &files {
             std::fs::rename(file, previous.join(file.file_name().unwrap_or_default()))?;
         }
         std::fs::File::open(previous)?.sync_all()?;

@@ -1,4 +1,4 @@
-//! Fills a folder with rows from elsewhere, for migration, backup and restore.
+//! Fills a folder with rows from elsewhere, for a backup or a restore.
 
 use std::sync::Arc;
 
@@ -10,40 +10,11 @@ use crate::{Error, FileSystem, Options, Write, Writer};
 
 /// A marker that exists during an import.
 pub(crate) const INCOMPLETE: &str = "incomplete";
-/// A marker that exists from the start of an import until a writer opens the store.
-pub(crate) const UNUSED: &str = "unused";
-
-/// What a folder contains.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FolderState {
-    /// No store.
-    Empty,
-    /// A complete or interrupted import, which has no data that its source lacks.
-    Imported,
-    /// A store that a writer has opened.
-    InUse,
-}
 
 /// Returns whether a file holds data of a store.
 #[must_use]
 pub fn is_store_file(name: &str) -> bool {
     COPIES.contains(&name) || name == HEAD || SegmentName::parse(name).is_some()
-}
-
-/// Returns what a folder contains.
-///
-/// # Errors
-/// Fails if the folder cannot be listed.
-pub fn folder_state(fs: &dyn FileSystem) -> Result<FolderState, Error> {
-    let files = fs.list()?;
-    let mut names = files.iter().map(|(name, _)| name.as_str());
-    Ok(if names.clone().any(|name| name == UNUSED) {
-        FolderState::Imported
-    } else if names.any(is_store_file) {
-        FolderState::InUse
-    } else {
-        FolderState::Empty
-    })
 }
 
 /// A replacement of a folder's contents. Until it has finished, opening the store fails with
@@ -69,7 +40,6 @@ impl Import {
                 fs.remove(&name)?;
             }
         }
-        fs.open(UNUSED)?;
         fs.sync()?;
         Ok(Self(Writer::new(fs, options, Recovered::empty())))
     }
@@ -87,13 +57,11 @@ impl Import {
             .append([rows.map(|(key, value)| Write::Put(key, value))])
     }
 
-    /// Makes the store durable and complete. If `lost_records` is not 0, the next writer reports
-    /// them.
+    /// Makes the store durable and complete.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn finish(mut self, lost_records: u64) -> Result<(), Error> {
-        self.0.reader.0.state.write().record_loss(lost_records);
+    pub fn finish(mut self) -> Result<(), Error> {
         self.0.seal()?;
         self.0.checkpoint()?;
         let fs = &self.0.reader.0.fs;

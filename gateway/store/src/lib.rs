@@ -40,7 +40,7 @@ mod tests;
 mod writer;
 
 pub use fs::{Directory, File, FileSystem};
-pub use import::{FolderState, Import, folder_state, is_store_file};
+pub use import::{Import, is_store_file};
 pub use reader::{Reader, Row, Summary, Usage};
 pub use writer::{Write, Writer};
 

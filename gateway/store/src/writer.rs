@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use crate::checkpoint::{COPIES, HEAD, encode_head};
-use crate::import::UNUSED;
 use crate::index::{Segment, distance};
 use crate::prefix::{Key, PrefixVote};
 use crate::record::{Change, Record, SegmentName};
@@ -86,7 +85,6 @@ impl Writer {
             // A kill can leave this copy unsynced, and the other one is overwritten next.
             fs.open(COPIES[1 - recovered.stale_copy])?.sync()?;
         }
-        fs.remove(UNUSED)?;
         fs.sync()?;
         let is_new = recovered.is_new;
         let short_segments = std::mem::take(&mut recovered.short_segments);

@@ -18,7 +18,6 @@ use super::{Settings, StoreEngine, SyncMode};
 use crate::persistence::tests::FaultyStore;
 
 mod faults;
-mod migration;
 mod missing_files;
 mod routes;
 

@@ -9,7 +9,7 @@ use super::{Rows, TestStore, options, queue_key};
 use crate::prefix::NUMBER_BYTES;
 use crate::record::{HEADER_BYTES, SegmentName, records};
 use crate::sim::{Random, SimulatedFs};
-use crate::{DamageKind, Error, FolderState, Import, Options, Write, folder_state};
+use crate::{DamageKind, Error, Import, Options, Write};
 
 const SEGMENT_BYTES: u64 = 768;
 
@@ -313,13 +313,12 @@ fn interrupted_import_is_never_mistaken_for_a_store() {
             for (key, value) in &new {
                 import.put([(&**key, &**value)]).unwrap();
             }
-            import.finish(0).unwrap();
+            import.finish().unwrap();
         };
         drop(fs.take_history());
         import(&fs);
         for fs in fs.take_history() {
             let fs = fs.after_power_cut(&mut random);
-            assert!(replaces || folder_state(&fs).unwrap() != FolderState::InUse);
             match open(&fs) {
                 Ok(store) => assert!(store.rows() == old || store.rows() == new),
                 Err(Error::Incomplete) if random.below(8) == 0 => {
@@ -331,6 +330,5 @@ fn interrupted_import_is_never_mistaken_for_a_store() {
         }
         let fs = fs.after_power_cut(&mut random);
         assert_eq!(open(&fs).unwrap().rows(), new);
-        assert_eq!(folder_state(&fs).unwrap(), FolderState::InUse);
     }
 }
