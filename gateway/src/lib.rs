@@ -18,8 +18,7 @@
 //! | --- | --- |
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
-//! | [`store`] | Storage engines |
-//! | [`persistence`] | Spools, dead letters and history |
+//! | [`storage`] | Spools, dead letters and history, and the log that holds them |
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |
 //! | [`admin`] | The admin API and the dashboard |
 //! | [`process`] | Startup, signals, systemd, memory and identity |
@@ -40,9 +39,8 @@
 pub mod admin;
 pub mod cli;
 pub mod config;
-pub mod persistence;
 pub mod process;
 pub mod registry;
-pub mod store;
+pub mod storage;
 pub mod telemetry;
 pub mod topology;

@@ -19,7 +19,7 @@ use weida_core::Fingerprint;
 use self::adapter::{FakeState, SLASHES};
 use super::*;
 use crate::config::{Config, ConfigInput, load};
-use crate::persistence::Persistence;
+use crate::storage::Persistence;
 use crate::topology::route::RouteHandle;
 use crate::topology::state::ComponentEntry;
 

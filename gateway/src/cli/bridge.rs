@@ -390,7 +390,7 @@ fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), u8> 
             input.file.display()
         )));
     }
-    let written = crate::store::create_private_dir(dir)
+    let written = crate::storage::log::create_private_dir(dir)
         .and_then(|()| std::fs::write(&input.file, format!("{HEADER}{draft}")));
     written.map_err(|error| {
         terminal::fail_with(format!(

@@ -13,8 +13,8 @@ use super::run::{block_on, runtime};
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
 use crate::config::{ClusterConfig, Config, StoreEngine, StoreSettings, load, shard_folders};
 use crate::process::{DataDir, cluster};
-use crate::store::tools::{self, Findings, Snapshot};
-use crate::store::{FolderError, open_error};
+use crate::storage::log::tools::{self, Findings, Snapshot};
+use crate::storage::log::{FolderError, open_error};
 
 /// Minimum time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use tracing::warn;
 use weida_bridge::store::key_hash;
 
 use crate::config::Config;
-use crate::store::create_private_dir;
+use crate::storage::log::create_private_dir;
 
 /// File descriptors reserved for everything except sessions, such as listening sockets and logs.
 const RESERVED_FILE_DESCRIPTORS: u64 = 64;

@@ -10,7 +10,7 @@ use weida_bridge::GatewayId;
 use weida_bridge::config::IdentitySettings;
 use zeroize::Zeroizing;
 
-use crate::store::create_private_dir;
+use crate::storage::log::create_private_dir;
 
 /// An error while creating or loading the identity.
 #[derive(Debug, thiserror::Error)]

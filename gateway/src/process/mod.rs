@@ -16,7 +16,6 @@ mod reload;
 mod resources;
 mod shutdown;
 pub mod sockets;
-mod storage;
 mod systemd;
 mod watch;
 
@@ -44,7 +43,8 @@ use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
 use crate::admin::{AccessControl, AdminServer};
 use crate::config::Config;
-use crate::store::{mark_store, report_missing_store};
+use crate::storage;
+use crate::storage::log::{mark_store, report_missing_store};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;

@@ -11,9 +11,9 @@ use weida_bridge::cluster::ClusterContext;
 use weida_bridge::{GatewayId, Pressure};
 
 use super::sockets::Sockets;
-use super::storage::Storage;
 use super::{RunError, fatal};
 use crate::config::Config;
+use crate::storage::Storage;
 use crate::telemetry::traces::Tracer;
 use crate::topology::state::GatewayState;
 use crate::topology::{Topology, TopologyContext};

@@ -44,7 +44,7 @@ use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;
 use self::state::GatewayState;
 use crate::config::{Config, RouteConfig};
-use crate::persistence::Persistence;
+use crate::storage::Persistence;
 use crate::telemetry::traces::Tracer;
 
 /// The process-wide resources that a topology needs.

@@ -31,7 +31,7 @@ use super::route::forward::{ForwardContext, service_name};
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
-use crate::persistence::{Persistence, QueueStore, route_name};
+use crate::storage::{Persistence, QueueStore, route_name};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.

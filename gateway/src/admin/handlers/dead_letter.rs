@@ -17,7 +17,7 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::Role;
-use crate::persistence::{DeadLetterQueue, StoredDeadLetter};
+use crate::storage::{DeadLetterQueue, StoredDeadLetter};
 use crate::topology::route::RouteHandle;
 use crate::topology::state::GatewayState;
 

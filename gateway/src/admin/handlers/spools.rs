@@ -16,7 +16,7 @@ use super::routes::find;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::persistence::{MessageRow, RouteStorage};
+use crate::storage::{MessageRow, RouteStorage};
 use crate::topology::route::{Orphan, OrphanError};
 use crate::topology::state::GatewayState;
 

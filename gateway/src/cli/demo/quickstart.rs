@@ -149,7 +149,7 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
             path.display()
         ))
     };
-    crate::store::create_private_dir(folder).map_err(io)?;
+    crate::storage::log::create_private_dir(folder).map_err(io)?;
     let input = config_input(path.clone());
     let socket = admin_location(&input).socket.filter(|_| path.exists());
     if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {

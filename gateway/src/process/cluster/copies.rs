@@ -23,7 +23,7 @@ use super::open_log;
 use super::salvage::{Salvage, save_position};
 use crate::config::{ClusterConfig, Config, StoreSettings};
 use crate::process::{RunError, fatal, storage_failure};
-use crate::store;
+use crate::storage::log;
 use crate::telemetry::logging;
 
 /// How long a copy may take to close.
@@ -176,7 +176,7 @@ impl LocalCopies {
         // The thread holds the permit, because it keeps running if this future is dropped.
         let opening = spawn_blocking(move || {
             delete(&settings.path)?;
-            let store = store::open(&settings, &metrics);
+            let store = log::open(&settings, &metrics);
             let store = store.map_err(|error| io::Error::other(logging::error_chain(&error)))?;
             let guards = Some((metrics, permit));
             Ok::<_, io::Error>(OpenStore { store, guards })

@@ -17,7 +17,8 @@ use super::copies::LocalCopies;
 use super::labels::{self, ID_KEY, SHARDS_KEY};
 use super::{LOG_SLACK, open_log, profile};
 use crate::config::{ClusterConfig, Config, StoreSettings, SyncMode};
-use crate::process::{DataDir, RunError, fatal, identity, storage, storage_failure};
+use crate::process::{DataDir, RunError, fatal, identity, storage_failure};
+use crate::storage;
 
 /// The number of rows that an import writes at once.
 const IMPORT_ROWS: usize = 256;

@@ -25,7 +25,7 @@ use weida_bridge::engine::ForwardHandle;
 
 use super::{RouteHandle, RouteShared};
 use crate::config::RouteConfig;
-use crate::persistence::Persistence;
+use crate::storage::Persistence;
 
 /// How long a stopping shard waits for the other end. Clients then send their unconfirmed publishes
 /// again. Wills and QoS 0 messages are lost, and the drain reports them.

@@ -40,7 +40,7 @@ use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
-use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, route_name};
+use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, route_name};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
 /// Maximum number of queued replays per route, and of queued moves.

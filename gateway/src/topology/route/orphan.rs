@@ -8,7 +8,7 @@ use weida_bridge::engine::{DeadLetterTarget, RouteEnds, RouteStore as _};
 use weida_bridge::{AckAction, DropCause, Outcome, RouteId, SourceHandle};
 
 use super::{RouteHandle, RouteShared};
-use crate::persistence::{RouteStorage, SpoolPage};
+use crate::storage::{RouteStorage, SpoolPage};
 
 /// The most rows and bytes that are moved or discarded at once.
 const PAGE_ROWS: usize = 4096;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 
-use crate::persistence::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
+use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
 /// Maximum number of replayed messages in the route at once.
 const MAX_IN_FLIGHT: usize = 64;

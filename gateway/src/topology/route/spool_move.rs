@@ -14,7 +14,7 @@ use weida_bridge::engine::{SpoolContents, SpoolLock};
 use weida_bridge::{BoxFuture, StoreError};
 
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
-use crate::persistence::RouteStorage;
+use crate::storage::RouteStorage;
 
 /// How long a route may take to write its messages in memory to its spool.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,8 +23,8 @@ use weida_bridge::{
 
 use super::RouteHandle;
 use crate::config::{ConfigInput, load_text};
-use crate::persistence::Persistence;
-use crate::persistence::tests::{FaultyStore, list};
+use crate::storage::Persistence;
+use crate::storage::tests::{FaultyStore, list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);

@@ -8,7 +8,7 @@ use weida_bridge::{RouteId, StoreError, TaskScope};
 
 use super::{EngineKey, RouteRegistry, RouteSet};
 use crate::config::{Config, RouteConfig};
-use crate::persistence::{RouteDigest, route_name};
+use crate::storage::{RouteDigest, route_name};
 
 impl RouteRegistry {
     /// Returns the name under which each route of `config` stores its messages.

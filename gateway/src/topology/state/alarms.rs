@@ -16,7 +16,7 @@ use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
 use weida_bridge::pressure::PressureLevel;
 
 use super::GatewayState;
-use crate::persistence::RouteStorage;
+use crate::storage::RouteStorage;
 use crate::telemetry::process_metrics::near_file_limit;
 
 /// How long a route may be stuck, or a broker disconnected, without an alarm.

@@ -17,7 +17,7 @@ use self::harness::{
 };
 use super::wire::{self, Response};
 use crate::config::Config;
-use crate::persistence::tests::{FaultyStore, list};
+use crate::storage::tests::{FaultyStore, list};
 
 const SMALL: &str = "buffer.messages = 2\nmax_in_flight = 2";
 /// The messages that a forwarding engine holds for a route with [`SMALL`].

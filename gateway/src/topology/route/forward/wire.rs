@@ -20,7 +20,7 @@ use weida_bridge::cluster::Channel;
 use weida_bridge::engine::ForwardedItem;
 use weida_bridge::{AckAction, DeliveryId, DropCause, Envelope, Outcome, Reason};
 
-use crate::persistence::MessageRow;
+use crate::storage::MessageRow;
 
 pub(super) const VERSION: u8 = 1;
 /// How long each end waits for the other's first bytes.

@@ -7,7 +7,7 @@ use weida_bridge::{
 };
 
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
-use crate::persistence::tests::{FaultyStore, list};
+use crate::storage::tests::{FaultyStore, list};
 
 fn message(payload: &'static str) -> Envelope {
     let mut envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());

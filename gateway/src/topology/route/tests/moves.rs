@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 use weida_bridge::{ConnectionState, Envelope, Outcome, Topic, WEIDA};
 
 use super::{SPILL, TestRoute, open_persistence};
-use crate::persistence::Persistence;
-use crate::persistence::tests::FaultyStore;
+use crate::storage::Persistence;
+use crate::storage::tests::FaultyStore;
 use crate::topology::route::RouteShared;
 
 fn open_old(persistence: &Persistence) -> Arc<RouteShared> {

@@ -19,8 +19,8 @@ use weida_bridge::{
 use weida_core::Fingerprint;
 
 use crate::config::{Config, ConfigInput, load_text};
-use crate::persistence::Persistence;
-use crate::persistence::tests::FaultyStore;
+use crate::storage::Persistence;
+use crate::storage::tests::FaultyStore;
 use crate::topology::drain::DrainReport;
 use crate::topology::route::RouteHandle;
 use crate::topology::route::tests::TestBroker;

@@ -12,7 +12,7 @@ use weida_bridge::{AckAction, Outcome, SinkHandle, SourceHandle};
 
 use super::harness::{Link, TestShard, config, message, number};
 use crate::config::Config;
-use crate::persistence::tests::FaultyStore;
+use crate::storage::tests::FaultyStore;
 
 /// A publisher that sends its unacknowledged messages again when it reconnects.
 struct Client {

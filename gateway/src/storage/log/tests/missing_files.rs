@@ -40,15 +40,15 @@ async fn deleted_open_files_are_restored_before_the_next_write() {
     for delete in deletions {
         let (folder, metrics) = (tempfile::tempdir().unwrap(), MetricsScope::default());
         let settings = settings(StoreEngine::Log, folder.path());
-        let store = crate::store::open(&settings, &metrics).unwrap();
+        let store = crate::storage::log::open(&settings, &metrics).unwrap();
         put(&*store, "before", 1).await.unwrap();
         delete(&settings.path);
         assert_eq!(length(&*store, "before").await, Some(1));
         put(&*store, "after", 2).await.unwrap();
         assert!(errors(&metrics, "missing") > 0.0);
-        assert!(crate::store::open(&settings, &metrics).is_err());
+        assert!(crate::storage::log::open(&settings, &metrics).is_err());
         // This is what a crash would leave.
-        let snapshot = crate::store::tools::Snapshot::open(&settings.path).unwrap();
+        let snapshot = crate::storage::log::tools::Snapshot::open(&settings.path).unwrap();
         assert_eq!(snapshot.reader.usage().rows, 2);
         assert_eq!(snapshot.findings.list(), []);
     }
@@ -59,7 +59,7 @@ async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
     for deletes_folder in [false, true] {
         let (folder, metrics) = (tempfile::tempdir().unwrap(), MetricsScope::default());
         let settings = settings(StoreEngine::Log, folder.path());
-        let store = crate::store::open(&settings, &metrics).unwrap();
+        let store = crate::storage::log::open(&settings, &metrics).unwrap();
         put(&*store, "lost", 5 << 20).await.unwrap();
         put(&*store, "kept", 1).await.unwrap();
         match deletes_folder {
@@ -71,7 +71,7 @@ async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
         drop(store);
 
         let metrics = MetricsScope::default();
-        let store = crate::store::open(&settings, &metrics).unwrap();
+        let store = crate::storage::log::open(&settings, &metrics).unwrap();
         assert!(errors(&metrics, "corrupt") > 0.0);
         assert_eq!(length(&*store, "kept").await, Some(1));
     }
@@ -84,7 +84,7 @@ async fn moved_or_replaced_store_rejects_writes_until_it_is_back() {
         settings(StoreEngine::Log, folder.path()),
         folder.path().join("away"),
     );
-    let store = crate::store::open(&settings, &metrics).unwrap();
+    let store = crate::storage::log::open(&settings, &metrics).unwrap();
     put(&*store, "closed", 5 << 20).await.unwrap();
     put(&*store, "open", 1).await.unwrap();
     fs::rename(&settings.path, &away).unwrap();

@@ -10,7 +10,7 @@ use weida_store::sim::{Random, SimulatedFs};
 use weida_testkit::store_contract::faults::{self, BoundedMedium, Medium};
 
 use super::{put, writer_config};
-use crate::store::disk::DiskStore;
+use crate::storage::log::disk::DiskStore;
 
 #[derive(Default)]
 struct SimulatedMedium(SimulatedFs);

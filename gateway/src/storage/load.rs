@@ -18,10 +18,10 @@ use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
 use super::renames::{RouteRecords, route_name};
+use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, Row, decode_row};
 use super::spool::Spool;
-use super::storage::RouteStorage;
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 32;

@@ -9,9 +9,9 @@ use weida_bridge::store::Batch;
 use weida_bridge::{Envelope, StoreError};
 
 use super::keys::Table;
+use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row};
-use super::storage::RouteStorage;
 
 /// Rows per scan. A row can be as large as a message.
 const SCAN_ROWS: usize = 32;

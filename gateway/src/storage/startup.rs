@@ -8,40 +8,40 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Store, StoreError};
 
 use crate::config::{Config, StoreEngine, StoreSettings};
-use crate::persistence::Persistence;
-use crate::store::{self, OpenError};
+use crate::storage::Persistence;
+use crate::storage::log::{self, OpenError};
 
 /// The open store.
 #[derive(Debug)]
-pub(super) struct Storage {
+pub(crate) struct Storage {
     /// The spools, dead letters and histories of routes.
-    pub(super) routes: Arc<Persistence>,
+    pub(crate) routes: Arc<Persistence>,
     /// The store for the sessions of components. `None` if the store is in memory and does not
     /// survive a restart.
-    pub(super) durable: Option<Arc<dyn Store>>,
+    pub(crate) durable: Option<Arc<dyn Store>>,
 }
 
 /// Opens the store on a blocking thread.
-pub(super) async fn open(
+pub(crate) async fn open(
     settings: &StoreSettings,
     metrics: &MetricsScope,
 ) -> Result<Arc<dyn Store>, OpenError> {
     let (owned, metrics) = (settings.clone(), metrics.clone());
-    let opened = spawn_blocking(move || store::open(&owned, &metrics)).await;
-    opened.unwrap_or_else(|panic| Err(store::open_error(settings, StoreError::Io(panic.into()))))
+    let opened = spawn_blocking(move || log::open(&owned, &metrics)).await;
+    opened.unwrap_or_else(|panic| Err(log::open_error(settings, StoreError::Io(panic.into()))))
 }
 
 /// Reads the routes' data. A store that fails later cancels `failed`.
 ///
 /// # Errors
 /// Fails if the store cannot be read. Starting without it would lose messages.
-pub(super) async fn load(
+pub(crate) async fn load(
     config: &Config,
     store: Arc<dyn Store>,
     failed: CancellationToken,
 ) -> Result<Storage, OpenError> {
     let is_durable = config.store.engine != StoreEngine::Memory;
-    let to_error = |error| store::open_error(&config.store, error);
+    let to_error = |error| log::open_error(&config.store, error);
     let routes = Persistence::load(Arc::clone(&store), failed)
         .await
         .map_err(to_error)?;

@@ -368,7 +368,7 @@ mod tests {
             client_id: "".into(),
             address: None,
         }));
-        let store = crate::persistence::tests::FaultyStore::new().store();
+        let store = crate::storage::tests::FaultyStore::new().store();
         let store = ScopedStore::new(store, clock, "r".into(), Default::default(), Arc::default());
         let row = MessageRow::new(&before, &store);
         let value = encode_row(b"key", &row);

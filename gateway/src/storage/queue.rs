@@ -16,7 +16,7 @@ use weida_bridge::{BoxFuture, RouteId, StoreError};
 
 use super::keys::Table;
 use super::load::Persistence;
-use super::storage::RouteStorage;
+use super::route_storage::RouteStorage;
 
 /// Limits of one page of the index.
 const PAGE_ROWS: usize = 4096;

@@ -14,8 +14,8 @@ use weida_bridge::{DropCause, Envelope, Store, Topic};
 use weida_testkit::store_contract::faults::Medium;
 
 use super::{StoreEngine, open, settings};
-use crate::persistence::tests::{FaultyStore, list};
-use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage};
+use crate::storage::tests::{FaultyStore, list};
+use crate::storage::{DeadLetterQueue, Persistence, RouteStorage};
 
 /// Timeout for one write. Without power, a store may fail or hang.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);

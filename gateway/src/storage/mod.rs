@@ -1,17 +1,21 @@
-//! Persists the spools, dead letters and replay histories of routes in the gateway's store.
+//! The data that the gateway keeps on disk: the spools, dead letters and replay histories of routes.
+//!
+//! They are rows of a [`Store`](weida_bridge::Store), which [`log`] implements with `weida-store`.
 
 mod clock;
 mod dead_letter;
 mod history;
 mod keys;
 mod load;
+pub mod log;
 mod queue;
 mod quota;
 mod renames;
+mod route_storage;
 mod route_store;
 mod row;
 mod spool;
-mod storage;
+mod startup;
 
 pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
@@ -19,9 +23,10 @@ pub use self::load::Persistence;
 pub(crate) use self::dead_letter::DeadLetterUsage;
 pub(crate) use self::queue::QueueStore;
 pub(crate) use self::renames::{RouteDigest, route_name};
+pub(crate) use self::route_storage::{RouteStorage, StorageSettings};
 pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
 pub(crate) use self::spool::SpoolPage;
-pub(crate) use self::storage::{RouteStorage, StorageSettings};
+pub(crate) use self::startup::{Storage, load, open};
 
 #[cfg(test)]
 pub(crate) mod tests;

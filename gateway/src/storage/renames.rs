@@ -286,7 +286,7 @@ fn take_pairs(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::persistence::tests::FaultyStore;
+    use crate::storage::tests::FaultyStore;
 
     /// Starts with `routes`, and returns the moves. Each route is written as three characters: its
     /// name, its ends and its other keys. One in upper case is disabled.

@@ -15,7 +15,7 @@ use weida_testkit::store_contract;
 use super::disk::DiskStore;
 use super::writer::WriterConfig;
 use super::{Settings, StoreEngine, SyncMode};
-use crate::persistence::tests::FaultyStore;
+use crate::storage::tests::FaultyStore;
 
 mod faults;
 mod missing_files;
