@@ -19,6 +19,8 @@
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
 //! | [`storage`] | Spools, dead letters and history, and the log that holds them |
+//! | [`route`] | The running routes: their rules, taps, replays and moves |
+//! | [`monitor`] | The observable state of the process: rates, alarms, events and readiness |
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |
 //! | [`admin`] | The admin API and the dashboard |
 //! | [`process`] | Startup, signals, systemd, memory and identity |
@@ -39,8 +41,10 @@
 pub mod admin;
 pub mod cli;
 pub mod config;
+pub mod monitor;
 pub mod process;
 pub mod registry;
+pub mod route;
 pub mod storage;
 pub mod telemetry;
 pub mod topology;

@@ -28,7 +28,7 @@ use super::listener::{ClientInfo, Origin};
 use super::pending_actions::PendingActions;
 use super::problem::Problem;
 use crate::config::{self, Role, TokenLine, parse_tokens};
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// How often the caller of a streamed response is authorized again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

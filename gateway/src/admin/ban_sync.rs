@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tokio_util::codec::LengthDelimitedCodec;
 use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ShardNetwork};
 
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 const SERVICE: &str = "admin/bans";
 const VERSION: u8 = 1;

@@ -61,7 +61,7 @@ use self::problem::Problem;
 use self::shards::ShardClient;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;

@@ -7,7 +7,7 @@ use tokio::task::JoinError;
 use utoipa::ToSchema;
 use weida_bridge::config::Diagnostic;
 
-use crate::topology::state::DiagnosticSchema;
+use crate::monitor::DiagnosticSchema;
 
 /// An error response (`application/problem+json`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]

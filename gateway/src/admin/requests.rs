@@ -6,7 +6,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// Counts one request with the status of its response.
 pub(super) async fn count_request(

@@ -32,7 +32,7 @@ use super::paging::ApiQuery;
 use super::problem::Problem;
 use super::{MAX_BODY, STREAM_LIFETIME, ban_sync};
 use crate::config::Role;
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 const SERVICE: &str = "admin";
 /// The header that has the [`Caller`] as JSON.

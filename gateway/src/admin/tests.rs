@@ -19,9 +19,9 @@ use weida_core::Fingerprint;
 use self::adapter::{FakeState, SLASHES};
 use super::*;
 use crate::config::{Config, ConfigInput, load};
+use crate::monitor::ComponentEntry;
+use crate::route::RouteHandle;
 use crate::storage::Persistence;
-use crate::topology::route::RouteHandle;
-use crate::topology::state::ComponentEntry;
 
 const FILE: &str = r##"
 [gateway]

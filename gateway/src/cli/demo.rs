@@ -24,8 +24,8 @@ use weida_bridge::metrics::RouteState;
 
 use self::clients::{ClientError, Receiver, Sender};
 use super::terminal;
-use crate::topology::route::RouteHandle;
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
 
 /// How long a flow may go without delivering a message.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,9 +16,9 @@ use super::files::CHECK_INTERVAL;
 use super::host::{SignalAction, Signals};
 use super::reload::{Gateway, Preparation, Trigger};
 use super::watch::CounterWatch;
+use crate::monitor::{Command, GatewayState, ReloadResult};
 use crate::telemetry::logging;
 use crate::topology::Topology;
-use crate::topology::state::{Command, GatewayState, ReloadResult};
 
 /// The drain timeout after a panic, when the process may be unable to finish anything.
 const DRAIN_AFTER_PANIC: Duration = Duration::from_secs(2);

@@ -17,8 +17,8 @@ use weida_bridge::Pressure;
 use weida_bridge::pressure::PressureLevel;
 
 use crate::config::MemoryLimits;
+use crate::monitor::GatewayState;
 use crate::telemetry::process_metrics::resident_bytes;
-use crate::topology::state::GatewayState;
 
 /// The longest and the shortest time between two samples.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);

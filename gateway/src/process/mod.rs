@@ -43,14 +43,14 @@ use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
 use crate::admin::{AccessControl, AdminServer};
 use crate::config::Config;
+pub use crate::monitor::BoundAddress;
+use crate::monitor::GatewayState;
 use crate::storage;
 use crate::storage::log::{mark_store, report_missing_store};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::drain::DrainReport;
-pub use crate::topology::state::BoundAddress;
-use crate::topology::state::GatewayState;
 use crate::topology::{PrepareError, Topology};
 
 /// Interval of the event loop's liveness tick.

@@ -24,9 +24,9 @@ use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
 use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, Placement, load, needs_restart};
+use crate::monitor::{GatewayState, ReloadResult};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
-use crate::topology::state::{GatewayState, ReloadResult};
 use crate::topology::{PreparedTopology, ReloadPlanner, Topology};
 
 /// How long the first phase may take, in case a file system hangs.

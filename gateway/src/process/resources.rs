@@ -13,9 +13,9 @@ use weida_bridge::{GatewayId, Pressure};
 use super::sockets::Sockets;
 use super::{RunError, fatal};
 use crate::config::Config;
+use crate::monitor::GatewayState;
 use crate::storage::Storage;
 use crate::telemetry::traces::Tracer;
-use crate::topology::state::GatewayState;
 use crate::topology::{Topology, TopologyContext};
 
 /// The resources that all topologies of the process share.

@@ -13,9 +13,9 @@ use super::event_loop::{ShutdownRequest, handle_shard_event};
 use super::host::{SignalAction, Signals};
 use super::reload::Gateway;
 use crate::admin::Status;
+use crate::monitor::GatewayState;
 use crate::topology::Topology;
 use crate::topology::drain::DrainReport;
-use crate::topology::state::GatewayState;
 
 /// The time that a front end gets even if the shards have used up the timeout.
 const MIN_FRONT_TIME: Duration = Duration::from_secs(1);

@@ -13,9 +13,9 @@ use weida_bridge::RouteId;
 use weida_bridge::metrics::{CopyDropCause, ReportLossCause, label};
 
 use crate::config::Config;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
 use crate::telemetry::logging;
-use crate::topology::route::RouteHandle;
-use crate::topology::state::GatewayState;
 
 /// Minimum interval between two log lines about one counter.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);

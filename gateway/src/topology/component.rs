@@ -17,7 +17,7 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 use weida_bridge::{BoxFuture, RouteId, TaskScope};
 
-use super::state::ComponentEntry;
+use crate::monitor::ComponentEntry;
 
 /// How long a replaced component may keep delivering the messages of removed routes while its
 /// replacement waits to start.

@@ -23,8 +23,8 @@ use weida_bridge::TaskScope;
 use weida_bridge::adapter::DrainPhases;
 
 use super::Topology;
-use super::route::RouteHandle;
-use super::state::GatewayState;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
 
 /// The time that is reserved for disconnecting clients and peers.
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);

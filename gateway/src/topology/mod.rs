@@ -20,10 +20,7 @@
 mod component;
 pub mod drain;
 mod prepare;
-pub mod route;
-mod routes;
 mod sockets;
-pub mod state;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,10 +37,10 @@ use weida_bridge::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, P
 
 use self::component::{RunningComponent, TaskLifetime};
 pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};
-use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;
-use self::state::GatewayState;
 use crate::config::{Config, RouteConfig};
+use crate::monitor::GatewayState;
+use crate::route::registry::{DrainingRoutes, RouteRegistry, serves};
 use crate::storage::Persistence;
 use crate::telemetry::traces::Tracer;
 
@@ -76,7 +73,7 @@ struct Generation {
 /// The owner of all routes and components.
 pub struct Topology {
     state: Arc<GatewayState>,
-    routes: Arc<RouteRegistry>,
+    pub(crate) routes: Arc<RouteRegistry>,
     active: Arc<Generation>,
     /// The components that have been signalled to stop and whose tasks may still be running.
     stopping: Vec<(AnySpec, TaskLifetime)>,
@@ -129,7 +126,8 @@ impl Topology {
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
         state.set_queues(cx.process.shared());
-        let routes = RouteRegistry::new(config, cx.process, &state, cx.persistence, cx.tracer);
+        let rejections = Arc::<GatewayState>::downgrade(&state);
+        let routes = RouteRegistry::new(config, cx.process, rejections, cx.persistence, cx.tracer);
         state.set_registry(&routes);
         let scope = || {
             TaskScope::new(

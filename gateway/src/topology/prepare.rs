@@ -19,10 +19,10 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 
 use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
-use super::routes::{RouteRegistry, RouteSet};
 use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name, own_credentials};
 use crate::config::{CANNOT_APPLY_CODE, Config};
+use crate::route::registry::{RouteRegistry, RouteSet};
 
 /// Prepares the configuration that replaces the active one.
 pub struct ReloadPlanner {

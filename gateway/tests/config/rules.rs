@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use weida_bridge::{
     DropCause, Envelope, GatewayId, Outcome, Refusal, ReservedNames, Route, Topic, Via,
 };
-use weida_gateway::topology::route::rules::RouteRules;
+use weida_gateway::route::rules::RouteRules;
 
 use crate::load_with;
 

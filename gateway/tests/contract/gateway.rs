@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{Counters, Envelope, SourceHandle, Topic};
 use weida_gateway::config::{self, ConfigInput};
+use weida_gateway::monitor::GatewayState;
 use weida_gateway::process::{self, ExitReport};
-use weida_gateway::topology::route::RouteHandle;
-use weida_gateway::topology::state::GatewayState;
+use weida_gateway::route::RouteHandle;
 use weida_mqtt::MQTT;
 
 use crate::peers::Peer;

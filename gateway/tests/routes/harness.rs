@@ -25,9 +25,9 @@ use weida_bridge::{
 };
 use weida_core::Fingerprint;
 use weida_gateway::config::{Config, ConfigInput, load};
+use weida_gateway::monitor::GatewayState;
 use weida_gateway::process::identity;
-use weida_gateway::topology::route::RouteHandle;
-use weida_gateway::topology::state::GatewayState;
+use weida_gateway::route::RouteHandle;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
 use weida_mqtt::MQTT;
 use weida_testkit::free_port;

@@ -20,7 +20,7 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::admin::shards::ShardClient;
-use crate::topology::state::{BanError, BanInfo, BanList, GatewayState};
+use crate::monitor::{BanError, BanInfo, BanList, GatewayState};
 
 /// The longest note on a ban, in bytes.
 const MAX_REASON_BYTES: usize = 256;

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{BrokerSnapshot, GatewayState, LastError};
+use crate::monitor::{BrokerSnapshot, GatewayState, LastError};
 
 /// Status of a broker connection.
 #[derive(Clone, Debug, Serialize, ToSchema)]

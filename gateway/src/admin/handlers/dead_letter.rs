@@ -17,9 +17,9 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::Role;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
 use crate::storage::{DeadLetterQueue, StoredDeadLetter};
-use crate::topology::route::RouteHandle;
-use crate::topology::state::GatewayState;
 
 /// A dead letter.
 #[derive(Clone, Debug, Serialize, ToSchema)]

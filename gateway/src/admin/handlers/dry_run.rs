@@ -14,8 +14,8 @@ use weida_expr::{Pipeline, Step};
 use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
 use crate::config::{DeadLetterTo, RouteConfig};
-use crate::topology::route::RouteHandle;
-use crate::topology::route::rules::RouteRules;
+use crate::route::RouteHandle;
+use crate::route::rules::RouteRules;
 
 /// Maximum payload size of a test message.
 const MAX_PAYLOAD: usize = 256 << 20;

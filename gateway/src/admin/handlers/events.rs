@@ -19,7 +19,7 @@ use crate::admin::STREAM_LIFETIME;
 use crate::admin::listener::ClientInfo;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{Event, GatewayState, RejectionEntry};
+use crate::monitor::{Event, GatewayState, RejectionEntry};
 
 /// Number of events read from the ring buffer at once.
 const BATCH: usize = 64;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::admin::paging::ApiQuery;
-use crate::topology::state::{GatewayState, HistoryRange, TrafficSeries};
+use crate::monitor::{GatewayState, HistoryRange, TrafficSeries};
 
 /// Time range of the history.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]

@@ -11,7 +11,7 @@ use weida_bridge::metrics::{self, MetricsScope, label};
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{BoundAddress, GatewayState};
+use crate::monitor::{BoundAddress, GatewayState};
 
 /// Bound address of a listener.
 #[derive(Clone, Debug, Serialize, ToSchema)]

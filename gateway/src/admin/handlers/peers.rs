@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use weida_bridge::adapter::PeerConnection;
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// A weida peer, summed over its connections.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use crate::admin::paging::ApiQuery;
 use crate::admin::shards::ShardQuery;
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
 #[utoipa::path(get, path = "/livez", tag = "probes",

@@ -23,12 +23,12 @@ use crate::admin::access::Caller;
 use crate::admin::problem::Problem;
 use crate::config::settings::{Change, Setting};
 use crate::config::{DefaultKey, defaults, load_text, needs_restart};
-use crate::telemetry::logging;
-use crate::telemetry::process_metrics::resident_bytes;
-use crate::topology::state::{
+use crate::monitor::{
     Alarm, ClusterView, Command, CommandError, DiagnosticSchema, GatewayState, RaisedAlarm,
     ReloadResult,
 };
+use crate::telemetry::logging;
+use crate::telemetry::process_metrics::resident_bytes;
 
 /// Timeout for a requested reload or configuration check.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);

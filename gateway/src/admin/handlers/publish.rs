@@ -20,8 +20,8 @@ use super::tap::explain_wait;
 use crate::admin::access::Caller;
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::topology::route::tap::{Selector, TapOutcome, TapRecord};
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
+use crate::route::tap::{Selector, TapOutcome, TapRecord};
 
 const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 /// The longest wait. It must end well within the lifetime of an admin connection.

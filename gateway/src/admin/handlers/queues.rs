@@ -13,7 +13,7 @@ use super::dead_letter::Done;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// Selects a queue or a subscription.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]

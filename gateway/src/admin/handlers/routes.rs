@@ -19,8 +19,8 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::topology::route::RouteHandle;
-use crate::topology::state::{GatewayState, LastError};
+use crate::monitor::{GatewayState, LastError};
+use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::topology::state::{GatewayState, SessionInfo};
+use crate::monitor::{GatewayState, SessionInfo};
 
 /// Session filters.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]

@@ -16,9 +16,9 @@ use super::routes::find;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
+use crate::monitor::GatewayState;
+use crate::route::{Orphan, OrphanError};
 use crate::storage::{MessageRow, RouteStorage};
-use crate::topology::route::{Orphan, OrphanError};
-use crate::topology::state::GatewayState;
 
 /// The stored messages of a route that is disabled or not configured.
 #[derive(Debug, Serialize, ToSchema)]

@@ -22,9 +22,9 @@ use crate::admin::access::Caller;
 use crate::admin::listener::ClientInfo;
 use crate::admin::paging::ApiQuery;
 use crate::admin::problem::Problem;
-use crate::topology::route::RouteHandle;
-use crate::topology::route::tap::{Selector, Tap, TapOutcome, TapRecord};
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
+use crate::route::tap::{Selector, Tap, TapOutcome, TapRecord};
 
 /// Maximum number of open taps in the process.
 const MAX_TAPS: usize = 8;

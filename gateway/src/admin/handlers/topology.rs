@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::adapter::AnyEnd;
 
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
 
 /// A source or destination of routes.
 #[derive(Clone, Debug, Serialize, ToSchema)]

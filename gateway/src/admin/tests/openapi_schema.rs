@@ -14,9 +14,9 @@ use weida_bridge::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
 use super::operators::send_request;
 use super::*;
 use crate::config::{AuditDestination, AuditSettings};
+use crate::monitor::{Command, ReloadResult};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
-use crate::topology::state::{Command, ReloadResult};
 use crate::topology::{Topology, TopologyContext};
 
 /// Validates `value` against `schema`. The error names the path of the first mismatch.

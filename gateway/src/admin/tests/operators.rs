@@ -9,8 +9,8 @@ use weida_bridge::metrics::RefusedOp;
 
 use super::*;
 use crate::config::{AdminSocket, AuditDestination, AuditSettings};
+use crate::monitor::{Command, ReloadResult};
 use crate::telemetry::audit::AuditLog;
-use crate::topology::state::{Command, ReloadResult};
 
 /// Sends a request with a body, and returns the status, headers and JSON body of the response.
 pub(super) fn send_request(

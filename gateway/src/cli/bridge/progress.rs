@@ -8,8 +8,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::cli::draft::ConfigDraft;
 use crate::cli::terminal;
-use crate::topology::route::RouteHandle;
-use crate::topology::state::GatewayState;
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
 
 /// The time between two lines on a terminal, and before the first line anywhere.
 const TERMINAL_PERIOD: Duration = Duration::from_secs(1);

@@ -24,6 +24,7 @@ use weida_cluster::OwnedShard;
 
 use super::labels;
 use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
+use crate::monitor::GatewayState;
 use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
 use crate::process::sockets::Sockets;
 use crate::process::watch::CounterWatch;
@@ -31,7 +32,6 @@ use crate::process::{RunError, fatal, identity, storage_failure};
 use crate::storage;
 use crate::topology::Topology;
 use crate::topology::drain::DrainReport;
-use crate::topology::state::GatewayState;
 
 /// The shards of this gateway.
 #[derive(Debug)]

@@ -460,7 +460,7 @@ mod tests {
 
     use super::*;
     use crate::config::{ConfigInput, load_text};
-    use crate::topology::route::tests::TestBroker;
+    use crate::route::tests::TestBroker;
 
     #[test]
     fn echo_is_filtered_if_routes_keep_the_original_exchange() {

@@ -9,12 +9,12 @@ mod components;
 mod events;
 mod history;
 mod metrics;
-mod monitor;
 mod readiness;
 mod rejections;
 mod reloads;
 mod requests;
 mod route_metrics;
+mod samples;
 mod sessions;
 mod shards;
 
@@ -36,7 +36,7 @@ use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
 
 use super::route::{Orphan, OrphanError, RouteHandle};
-use super::routes::RouteRegistry;
+use crate::route::registry::{RejectionSink, RouteRegistry};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
 
@@ -48,10 +48,10 @@ pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, 
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
 pub use self::history::{DroppedMessages, HistoryRange, TrafficSeries};
-pub use self::monitor::{LastError, Monitor, TrafficRate};
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
+pub use self::samples::{LastError, Monitor, TrafficRate};
 pub use self::sessions::SessionInfo;
 
 /// How long the event loop counts as alive after its last tick.
@@ -436,6 +436,12 @@ impl GatewayState {
             totals.add(route);
         }
         totals
+    }
+}
+
+impl RejectionSink for GatewayState {
+    fn record_rejection(&self, rejection: &Rejection) {
+        self.record_rejection(rejection);
     }
 }
 

@@ -27,9 +27,8 @@ use weida_bridge::{
 };
 use weida_core::Filter;
 
-use super::route::forward::{ForwardContext, service_name};
-use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
-use super::state::GatewayState;
+use super::forward::{ForwardContext, service_name};
+use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
 use crate::storage::{Persistence, QueueStore, route_name};
 use crate::telemetry::traces::Tracer;
@@ -44,11 +43,16 @@ const SWITCH_TIME: Duration = Duration::from_millis(250);
 /// How often a removed forwarded route checks whether shard 0 still has the route.
 const FORWARD_CHECK: Duration = Duration::from_secs(1);
 
+/// The receiver of the client operations that components reject.
+pub(crate) trait RejectionSink: Send + Sync {
+    fn record_rejection(&self, rejection: &Rejection);
+}
+
 /// The active routes, and the state of every route that has existed since startup.
 #[derive(Debug)]
-pub(super) struct RouteRegistry {
+pub(crate) struct RouteRegistry {
     process: Arc<Process>,
-    state: Weak<GatewayState>,
+    rejections: Weak<dyn RejectionSink>,
     persistence: Option<Arc<Persistence>>,
     tracer: Arc<Tracer>,
     /// The rate limiter that the routes of each tenant share.
@@ -60,7 +64,7 @@ pub(super) struct RouteRegistry {
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
     /// Closes all routes, including the removed ones.
-    pub(super) close: CancellationToken,
+    pub(crate) close: CancellationToken,
 }
 
 /// The settings of a route whose change requires another engine.
@@ -98,7 +102,7 @@ struct KnownRoute {
 
 /// The routes of one configuration.
 #[derive(Debug, Default)]
-pub(super) struct RouteSet {
+pub(crate) struct RouteSet {
     routes: Vec<Arc<RouteHandle>>,
     by_id: HashMap<RouteId, usize>,
     /// Includes the disabled routes. Empty without a store.
@@ -107,12 +111,12 @@ pub(super) struct RouteSet {
 
 impl RouteSet {
     /// Returns the routes in file order.
-    pub(super) fn all(&self) -> &[Arc<RouteHandle>] {
+    pub(crate) fn all(&self) -> &[Arc<RouteHandle>] {
         &self.routes
     }
 
     /// Returns the routes that run on this shard, in file order.
-    pub(super) fn local(&self) -> Vec<Arc<RouteHandle>> {
+    pub(crate) fn local(&self) -> Vec<Arc<RouteHandle>> {
         let routes = self.routes.iter();
         let local = routes.filter(|route| !route.config().is_forwarded);
         local.cloned().collect()
@@ -123,7 +127,7 @@ impl RouteSet {
     }
 
     /// Returns the routes of `config` that are new or different.
-    pub(super) fn changed(&self, config: &Config) -> HashSet<RouteId> {
+    pub(crate) fn changed(&self, config: &Config) -> HashSet<RouteId> {
         let is_changed = |route: &&RouteConfig| {
             let old = self.get(&route.route.id);
             old.is_none_or(|old| old.config() != *route)
@@ -134,10 +138,10 @@ impl RouteSet {
 }
 
 impl RouteRegistry {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &Config,
         process: Arc<Process>,
-        state: &Arc<GatewayState>,
+        rejections: Weak<dyn RejectionSink>,
         persistence: Option<Arc<Persistence>>,
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
@@ -149,7 +153,7 @@ impl RouteRegistry {
         });
         Arc::new(Self {
             process,
-            state: Arc::downgrade(state),
+            rejections,
             persistence,
             tracer,
             tenant_rate_limiters: tenant_rate_limiters.collect(),
@@ -160,16 +164,16 @@ impl RouteRegistry {
         })
     }
 
-    pub(super) const fn process(&self) -> &Arc<Process> {
+    pub(crate) const fn process(&self) -> &Arc<Process> {
         &self.process
     }
 
-    pub(super) fn active(&self) -> Arc<RouteSet> {
+    pub(crate) fn active(&self) -> Arc<RouteSet> {
         self.active.load_full()
     }
 
     /// Returns the removed routes that are still delivering their messages.
-    pub(super) fn draining(&self) -> Vec<Arc<RouteHandle>> {
+    pub(crate) fn draining(&self) -> Vec<Arc<RouteHandle>> {
         let removed = self.removed.lock();
         let routes = removed.iter().filter_map(Weak::upgrade);
         routes
@@ -179,7 +183,7 @@ impl RouteRegistry {
 
     /// Returns the name and the number of stored messages of each route that is not active but has
     /// spooled messages or dead letters.
-    pub(super) fn orphaned_spools(&self) -> Vec<(String, u64)> {
+    pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {
         let table = self.active.load();
         let persistence = self.persistence.as_deref();
         let mut spools = persistence.map_or_else(Vec::new, Persistence::unopened_spools);
@@ -196,7 +200,7 @@ impl RouteRegistry {
     }
 
     /// Returns the routes of `config`, with new handles for those in `rebuilt_routes`.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &self,
         config: &Config,
         rebuilt_routes: &HashSet<RouteId>,
@@ -220,7 +224,7 @@ impl RouteRegistry {
     }
 
     /// Returns exclusive access to one of the [`orphaned_spools`](Self::orphaned_spools).
-    pub(super) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
+    pub(crate) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
         let spools = self.orphaned_spools();
         match spools.iter().any(|(route, _)| route == name) {
             true => self.shared(EngineKey::with_spool(name.into())).orphan(),
@@ -248,7 +252,7 @@ impl RouteRegistry {
     }
 
     /// Wraps `table` in the interface through which components access routes.
-    pub(super) fn component_routes(self: &Arc<Self>, table: &Arc<RouteSet>) -> Arc<dyn RouteTable> {
+    pub(crate) fn component_routes(self: &Arc<Self>, table: &Arc<RouteSet>) -> Arc<dyn RouteTable> {
         Arc::new(ComponentRoutes {
             registry: Arc::clone(self),
             table: Arc::clone(table),
@@ -257,7 +261,7 @@ impl RouteRegistry {
 
     /// Makes `table` the active set of routes, and starts draining the routes that are not in it.
     /// `stop_components` is cancelled when a shutdown stops the listeners.
-    pub(super) fn activate(
+    pub(crate) fn activate(
         &self,
         config: &Config,
         table: Arc<RouteSet>,
@@ -432,7 +436,7 @@ fn warn_orphan(route: &RouteHandle, is_disabled: bool) {
 
 /// The routes that are draining because a reload removed them or replaced their engine.
 #[derive(Debug)]
-pub(super) struct DrainingRoutes(Vec<DrainingRoute>);
+pub(crate) struct DrainingRoutes(Vec<DrainingRoute>);
 
 #[derive(Debug)]
 struct DrainingRoute {
@@ -449,12 +453,12 @@ impl DrainingRoutes {
     }
 
     /// Returns whether any of the draining routes delivers to `component`.
-    pub(super) fn any_delivers_to(&self, component: &AnySpec) -> bool {
+    pub(crate) fn any_delivers_to(&self, component: &AnySpec) -> bool {
         self.routes_to(component).next().is_some()
     }
 
     /// Cancels `stop` when the routes that deliver to `component` have drained.
-    pub(super) fn stop_after(
+    pub(crate) fn stop_after(
         &self,
         component: &AnySpec,
         stop: &CancellationToken,
@@ -484,7 +488,7 @@ impl DrainingRoutes {
 }
 
 /// Returns whether `component` serves `end`, the source or destination of a route.
-pub(super) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
+pub(crate) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
     let adapter = &component.adapter;
     *adapter == end.adapter && (adapter.shared || *component.name() == *end.instance)
 }
@@ -516,8 +520,8 @@ impl RouteTable for ComponentRoutes {
     }
 
     fn record_rejection(&self, rejection: &Rejection) {
-        if let Some(state) = self.registry.state.upgrade() {
-            state.record_rejection(rejection);
+        if let Some(rejections) = self.registry.rejections.upgrade() {
+            rejections.record_rejection(rejection);
         }
     }
 

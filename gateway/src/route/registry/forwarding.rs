@@ -9,8 +9,8 @@ use weida_bridge::{RouteId, TaskScope};
 
 use super::{EngineKey, RouteRegistry};
 use crate::config::Config;
-use crate::topology::route::RouteHandle;
-use crate::topology::route::forward::ForwardContext;
+use crate::route::RouteHandle;
+use crate::route::forward::ForwardContext;
 
 impl RouteRegistry {
     /// Returns `None` unless this is one of several shards.
@@ -46,21 +46,21 @@ impl RouteRegistry {
     }
 
     /// Returns the active and draining routes whose messages this shard forwards to shard 0.
-    pub(in crate::topology) fn forwarded(&self) -> Vec<Arc<RouteHandle>> {
+    pub(crate) fn forwarded(&self) -> Vec<Arc<RouteHandle>> {
         let mut routes = [self.active().all(), &self.draining()].concat();
         routes.retain(|route| route.config().is_forwarded);
         routes
     }
 
     /// Returns the active route `name`, if this shard forwards its messages to shard 0.
-    pub(in crate::topology) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
+    pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
         let route = self.active().get(&RouteId::new(name)).cloned();
         route.filter(|route| route.config().is_forwarded)
     }
 
     /// Warns of each route that `next` moves from shard 0 to every shard while it has a spool. The
     /// other shards do not wait for that spool. Call this before `next` is activated.
-    pub(in crate::topology) fn warn_of_reordering(&self, current: &Config, next: &Config) {
+    pub(crate) fn warn_of_reordering(&self, current: &Config, next: &Config) {
         if !next.has_several_shards() {
             return;
         }

@@ -6,6 +6,7 @@
 
 pub(super) mod forward;
 mod orphan;
+pub(crate) mod registry;
 mod replay;
 pub mod rules;
 mod spool_move;

@@ -15,7 +15,7 @@ use weida_bridge::metrics::{
 };
 
 use super::GatewayState;
-use crate::topology::route::RouteHandle;
+use crate::route::RouteHandle;
 
 /// The collector for all routes of a process.
 #[derive(Debug)]

@@ -19,12 +19,12 @@ use weida_bridge::{
 use weida_core::Fingerprint;
 
 use crate::config::{Config, ConfigInput, load_text};
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
+use crate::route::tests::TestBroker;
 use crate::storage::Persistence;
 use crate::storage::tests::FaultyStore;
 use crate::topology::drain::DrainReport;
-use crate::topology::route::RouteHandle;
-use crate::topology::route::tests::TestBroker;
-use crate::topology::state::GatewayState;
 use crate::topology::{Topology, TopologyContext};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);

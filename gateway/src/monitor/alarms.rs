@@ -327,7 +327,7 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::state::active_config::ActiveConfig;
+    use crate::monitor::active_config::ActiveConfig;
 
     #[test]
     fn an_expiring_certificate_raises_an_alarm_at_each_stage() {

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep};
 use weida_bridge::{ConnectionState, Envelope, Outcome, Topic, WEIDA};
 
 use super::{SPILL, TestRoute, open_persistence};
+use crate::route::RouteShared;
 use crate::storage::Persistence;
 use crate::storage::tests::FaultyStore;
-use crate::topology::route::RouteShared;
 
 fn open_old(persistence: &Persistence) -> Arc<RouteShared> {
     RouteShared::new(&"old".into(), false, Some(persistence))

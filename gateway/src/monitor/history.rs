@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::Counters;
 
-use super::monitor::TrafficRate;
+use super::samples::TrafficRate;
 
 /// The time range of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

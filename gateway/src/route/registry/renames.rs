@@ -56,7 +56,7 @@ impl RouteRegistry {
     }
 
     /// Returns the route to which the messages of `name` are being moved, or have all been moved.
-    pub(in crate::topology) fn successor(&self, name: &str) -> Option<String> {
+    pub(crate) fn successor(&self, name: &str) -> Option<String> {
         let spool = self.persistence.as_ref()?.records().successor(name)?;
         Some(route_name(&spool).to_owned())
     }
