@@ -219,6 +219,13 @@ fn every_key_of_version_0_2_still_loads() {
 }
 
 #[test]
+fn circuit_breaker_with_only_an_obsolete_key_stays_on() {
+    let text = file(QUEUE, TO_PEER, "circuit_breaker.probes = 2");
+    let (config, _warnings) = load_with(&text, &[]).unwrap();
+    assert!(config.routes[0].settings().breaker.is_some());
+}
+
+#[test]
 fn obsolete_key_gets_one_warning() {
     let found = |from: &str, keys| {
         let found = codes(load_with(&file(from, TO_PEER, keys), &[]));

@@ -359,7 +359,11 @@ pub fn upgrade(
             Obsolete(reason) => {
                 let message = format!("`{}` is obsolete and has no effect: {reason}", row.key);
                 out.warning("W020", section.key(row.key), message, "remove it");
-                Arc::make_mut(&mut section.table).remove(row.key);
+                let (table, (parent, _)) = (Arc::make_mut(&mut section.table), split(row.key));
+                // The table alone turns the circuit breaker on, so it stays even if it is empty.
+                if let (Some(entry), "circuit_breaker") = (table.remove(row.key), parent) {
+                    table.make_table(parent, &entry.origin);
+                }
             }
             Mistake(_) => {}
         }
