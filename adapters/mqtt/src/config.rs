@@ -9,6 +9,7 @@
 
 mod acl;
 mod broker;
+pub(crate) mod client;
 pub(crate) mod filter;
 mod listener;
 mod route;

@@ -7,41 +7,38 @@
 //!
 //! `docs/glossary.md` in the repository defines the project's terms.
 //!
+//! A module imports only those below it in this table.
+//!
 //! | Module | Contents |
 //! | --- | --- |
-//! | [`config`] | The MQTT keys of the configuration file |
+//! | `adapter`, `import`, `setup` | The gateway's `Adapter` trait, and the Mosquitto importer |
+//! | `server` | Builds, runs and reloads a `broker` and its `routes` |
 //! | [`client`] | Connections to existing brokers |
-//! | [`codec`] | Packet encoding and decoding, without I/O |
-//! | [`state`] | Connection state machines, without I/O |
-//! | [`store`] | Persistence of sessions and retained messages |
+//! | `routes` | Route sources and sinks, at listeners and at existing brokers |
+//! | [`broker`] | The listeners, with their sessions, subscriptions and store |
 //! | [`metrics`] | Metric names and counters |
+//! | [`config`] | The MQTT keys of the configuration file |
+//! | [`state`] | Connection state machines, without I/O |
+//! | [`codec`] | Packet encoding and decoding, without I/O |
 
-mod acl;
 mod adapter;
-mod auth;
-mod bridge;
+pub mod broker;
 pub mod client;
 pub mod codec;
 pub mod config;
 mod error;
 mod import;
-mod io;
-mod mesh;
 pub mod metrics;
-mod quota;
-mod router;
+mod routes;
 mod server;
-mod session;
 mod setup;
 pub mod state;
-pub mod store;
-mod sys;
 
 pub use adapter::{MqttBroker, MqttListener, adapters};
-pub use bridge::{MQTT, RESERVED_TOPICS};
 pub use config::Config;
 pub use error::RunError;
 pub use import::IMPORTER;
+pub use routes::{MQTT, RESERVED_TOPICS};
 pub use server::{DrainReport, MqttServer, PreparedConfig, ServerTask};
 
 /// Runs the README examples as doctests.

@@ -2,6 +2,7 @@
 //!
 //! A series of a broker connection has the label `broker` in place of `listener`.
 
+pub(crate) mod client;
 mod handles;
 mod listener;
 mod traffic;

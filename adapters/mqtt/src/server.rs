@@ -18,16 +18,16 @@ use weida_bridge::adapter::ComponentError;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
-use crate::bridge::{Egress, IngressRoutes, RetainedResenders};
+use crate::broker::cluster::Mesh;
+use crate::broker::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
+use crate::broker::router::StoredQueues;
+use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
+use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
+use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
-use crate::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
-use crate::mesh::Mesh;
 use crate::metrics::ListenerMetrics;
-use crate::router::StoredQueues;
-use crate::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
-use crate::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
-use crate::sys;
+use crate::routes::listener::{Egress, IngressRoutes, RetainedResenders};
 
 /// Minimum time allowed for the final store writes, even after the drain timeout.
 const MIN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,8 +17,9 @@ use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
-use crate::config::intersects;
-use crate::config::{BrokerOptions, BrokerSourceConfig, SinkConfig, VersionChoice, filter};
+use crate::config::{
+    BrokerOptions, BrokerSourceConfig, SinkConfig, VersionChoice, filter, intersects,
+};
 
 const NOT_CONNECTED: &str = "the broker was not reached yet";
 

@@ -93,7 +93,7 @@ impl Adapter for MqttListener {
     }
 
     fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
-        publish.may_route(crate::acl::matches_name)
+        publish.may_route(crate::broker::acl::matches_name)
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
@@ -232,7 +232,7 @@ impl Component<MqttListener> for MqttServer {
     }
 
     fn is_persisting(&self) -> bool {
-        self.session_table().journal().health() != crate::session::StoreHealth::Failing
+        self.session_table().journal().health() != crate::broker::session::StoreHealth::Failing
     }
 
     fn incidents(&self) -> Vec<Incident> {

@@ -17,12 +17,13 @@ use std::cmp::Reverse;
 use weida_bridge::GatewayId;
 use weida_bridge::adapter::ComponentError;
 
-use super::config::{Broker, BrokerSource, ClientConfig};
-use crate::bridge::{OtherSource, REPLY_PREFIX, RouteAssignment};
+use crate::broker::store::StoredSession;
+use crate::broker::store::rows::ReaderRow;
 use crate::codec::{ClientId, TopicFilter};
+use crate::config::client::{Broker, BrokerSource, ClientConfig};
 use crate::config::{VersionChoice, intersects};
-use crate::store::StoredSession;
-use crate::store::rows::ReaderRow;
+use crate::routes::REPLY_PREFIX;
+use crate::routes::client::{OtherSource, RouteAssignment};
 
 /// Maximum number of added sessions. Further routes share one.
 pub(super) const MAX_ADDED_SESSIONS: usize = 64;

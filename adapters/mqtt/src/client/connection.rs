@@ -1,364 +1,529 @@
-//! Keeps one logical connection to a broker alive across reconnects.
+//! Event loop of one connection to a broker. A single task reads, routes, acknowledges and writes.
 //!
-//! [`keep_connected`] runs the reconnect loop. This module adds the MQTT-specific parts: protocol
-//! version fallback, redirects, session takeovers and the session state that outlasts each
-//! connection.
+//! State that outlives the connection is borrowed from [`ClientSession`].
+
+mod inbound;
+mod outbound;
+mod retained_set;
+mod timers;
 
 use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
-use weida_bridge::ConnectionState;
-use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, Retry, ServerPool, keep_connected,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use tracing::{info, warn};
 
 use super::close_reason::CloseReason;
-use super::config::URLS;
-use super::dial::Dial;
-use super::dialect::{Dialect, Negotiation};
-use super::driver::{AcceptedConnection, BrokerDriver};
-use super::handshake::{connect_packet, handshake};
-use super::metrics::BrokerMetrics;
-use super::reload::{Update, Updates};
+use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
-use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
-use crate::io::close;
-use crate::store::{BrokerRows, StoredSession};
+use super::subscriptions::{BrokerSubscriber, SubscriberOptions};
+use crate::broker::io::{ReadBuffer, WriteBuffer};
+use crate::broker::session::{CommitWaiter, JournalToken};
+use crate::codec::{Packet, PacketType, ReasonCode, Suback, TopicFilter};
+use crate::config::QosCap;
+use crate::routes::client::{PublishDefect, SubscriptionStatus};
+use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
+use weida_bridge::BoxFuture;
+use weida_bridge::status::ConnectionStatus;
+use weida_net::{DisconnectKind, OpenConnection};
 
-/// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
-/// several connections to identify a poison message, and its other messages wait meanwhile.
-const MAX_DELAY_AFTER_INTERRUPT: Duration = Duration::from_secs(2);
-/// This many takeovers within [`TAKEOVER_WINDOW`] mean that another process has our client ID.
-const TAKEOVER_THRESHOLD: usize = 3;
-const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
-/// The reconnect delay after repeated takeovers, which stops the two processes from continually
-/// disconnecting each other.
-const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
+/// Maximum number of bytes to encode before writing to the socket.
+const BATCH_BYTES: usize = 64 << 10;
+/// Reading pauses while more than this many bytes of control packets are unsent.
+const MAX_CONTROL_BYTES: usize = 64 << 10;
+/// Number of loop iterations before the task yields.
+const ROUNDS_PER_POLL: usize = 8;
+/// A session has no backlog if the broker answers a ping, but has sent no message for this long.
+const DRAINED_AFTER: Duration = Duration::from_secs(10);
 
-const RELOAD_REASON: &str = "the configuration has changed";
-
-/// One of a broker's connections, with its share of the routes.
-pub(super) struct BrokerConnection<D> {
-    pub(super) dial: D,
-    pub(super) pool: ServerPool,
-    pub(super) session: ClientSession,
-    pub(super) client_id: ClientId,
-    /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
-    pub(super) has_persistent_routes: bool,
-    /// The rows of the session, if there is a store.
-    rows: Option<BrokerRows>,
-    /// The content of these rows, until the session becomes persistent.
-    pub(super) stored: Option<StoredSession>,
-    /// The largest payload that a route accepts from the broker.
-    pub(super) max_message_bytes: usize,
-    pub(super) drain: Duration,
-    pub(super) history: ConnectionHistory,
-    pub(super) updates: Arc<Updates>,
+/// A connection that the broker has accepted with CONNACK.
+pub(super) struct AcceptedConnection<S> {
+    pub(super) stream: S,
+    /// May hold bytes that followed CONNACK.
+    pub(super) read: ReadBuffer,
+    pub(super) connection: ClientConnection,
+    pub(super) granted: NegotiatedParams,
+    pub(super) dialect: Dialect,
 }
 
-/// The parts from which a [`BrokerConnection`] is built.
-pub(super) struct ConnectionSetup {
-    pub(super) client_id: ClientId,
-    pub(super) update: Update,
-    pub(super) updates: Arc<Updates>,
-    pub(super) rows: Option<BrokerRows>,
-    pub(super) metrics: Arc<BrokerMetrics>,
-    pub(super) drain: Duration,
+/// Driver of an established broker connection.
+pub(super) struct BrokerDriver<'a, S> {
+    session: &'a mut ClientSession,
+    status: &'a ConnectionStatus,
+    stream: S,
+    read: ReadBuffer,
+    write: WriteBuffer,
+    connection: ClientConnection,
+    granted: NegotiatedParams,
+    dialect: Dialect,
+    state_message: Option<StateMessage>,
+    subscriber: BrokerSubscriber,
+    /// Yields the filters to unsubscribe, once the other sessions have subscribed.
+    handover: Option<BoxFuture<'static, Vec<TopicFilter>>>,
+    /// The latest time until which resent values wait for the broker's retained set.
+    delay_limit: Option<Instant>,
+    /// Acknowledgements in sending order. The first one is waiting for a store commit.
+    deferred_acks: VecDeque<(JournalToken, Packet)>,
+    /// Wakes the task when a store commit completes.
+    waiter: CommitWaiter,
+    stop: Pin<Box<WaitForCancellationFutureOwned>>,
+    stopping: bool,
+    timer: Pin<Box<Sleep>>,
+    now: Instant,
+    /// Whether the read buffer may hold a complete packet.
+    has_buffered_input: bool,
+    /// Whether the last read found the socket empty, so that no packet from the broker is unread.
+    is_input_drained: bool,
+    /// Start of the wait for the next SUBACK or UNSUBACK.
+    requested_at: Option<Instant>,
+    /// Time of the broker's last acknowledgement, or of the oldest publish in flight if that is
+    /// later.
+    last_progress_at: Instant,
+    /// Whether the routes have been notified that the broker has stopped acknowledging.
+    is_broker_slow: bool,
+    /// When we last acknowledged a message, or the oldest unacknowledged one arrived.
+    acked_at: Instant,
+    /// Whether backpressure from the routes has been reported.
+    is_backpressured: bool,
+    /// Keeps the alarm raised while that backpressure stops other routes too.
+    shared_stall: Option<Arc<Instant>>,
+    /// When a message was first left for the broker to redeliver.
+    requeued_at: Option<Instant>,
+    /// The deadline and reason of a planned disconnect.
+    closing: Option<(Instant, CloseReason)>,
+    /// The number of messages that matched no route.
+    unmatched: u64,
+    /// When to retry the messages that the broker rejected temporarily.
+    retry_at: Option<Instant>,
+    /// Whether any message has been acknowledged on this connection.
+    made_progress: bool,
+    /// Whether the results of the initial subscriptions have been reported to the routes.
+    subscribed: bool,
 }
 
-/// State collected from earlier connection attempts.
-#[derive(Debug, Default)]
-pub(super) struct ConnectionHistory {
-    /// A redirect that the pool has yet to follow, and whether it is permanent.
-    redirect: Option<(BrokerUrl, bool)>,
-    negotiation: Negotiation,
-    /// Whether the broker had our session at the last disconnect.
-    has_session: bool,
-    takeovers: VecDeque<Instant>,
-}
-
-impl ConnectionHistory {
-    /// Records a takeover, and returns the delay before the next attempt.
-    fn taken_over(&mut self, now: Instant) -> Retry {
-        self.takeovers
-            .retain(|time| now.duration_since(*time) < TAKEOVER_WINDOW);
-        self.takeovers.push_back(now);
-        if self.takeovers.len() < TAKEOVER_THRESHOLD {
-            return Retry::Backoff;
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
+    pub(super) fn new(
+        session: &'a mut ClientSession,
+        accepted: AcceptedConnection<S>,
+        state_message: Option<StateMessage>,
+        open: OpenConnection<'a>,
+    ) -> Self {
+        let AcceptedConnection {
+            stream,
+            read,
+            connection,
+            granted,
+            dialect,
+        } = accepted;
+        let now = Instant::now();
+        let broker = Arc::clone(&session.broker);
+        let options = SubscriberOptions {
+            no_local: broker.mqtt().no_local,
+            retain_sync: broker.mqtt().retain_sync,
+            lower_qos: broker.mqtt().qos_cap == QosCap::Lower,
+        };
+        let mut subscriber =
+            BrokerSubscriber::new(Arc::clone(&session.subscriptions), options, granted);
+        session.connect(&granted, dialect, now);
+        session.endpoints.on_connected(&granted);
+        session.endpoints.sinks.resync.connected(now);
+        session.endpoints.sinks.request_resync(now);
+        let sources = &mut session.endpoints.sources;
+        sources.poll_resync(&Context::from_waker(Waker::noop()));
+        subscriber.want_retained(&sources.start_resync(true));
+        let mut stale = session.filters.removed();
+        let handover = session.handover.delay(&mut stale);
+        subscriber.subscribe_all(&stale);
+        // No Local matters only to a connection that also publishes.
+        let can_replace = (granted.shared && granted.subscription_ids) || !granted.version.is_v5();
+        let has_no_local = dialect.has_no_local(broker.mqtt());
+        if can_replace && !has_no_local && !session.endpoints.sinks.is_empty() {
+            subscriber.replace(session.filters.replace_no_local(granted.version.is_v5()));
         }
-        self.takeovers.clear();
-        Retry::After(TAKEOVER_PAUSE)
-    }
-}
-
-impl<D: Dial> BrokerConnection<D> {
-    /// Creates a connection that continues the `stored` session.
-    pub(super) fn new(dial: D, setup: ConnectionSetup, stored: Option<StoredSession>) -> Self {
-        let update = setup.update;
-        let pool = ServerPool::new(update.broker.urls.clone(), update.broker.reconnect);
-        let subscriptions = Arc::new(update.subscriptions);
-        let mut session = ClientSession::new(
-            update.broker,
-            setup.metrics,
-            subscriptions,
-            update.endpoints,
-        );
-        session.handover = update.handover;
-        let has_backlog = stored.is_some() && update.may_have_backlog;
-        let mut connection = Self {
-            dial,
-            pool,
+        session.retry_rejected();
+        let waiter = CommitWaiter::new(session.outbox_store.persister().journal());
+        let mut driver = Self {
             session,
-            client_id: setup.client_id,
-            has_persistent_routes: false,
-            rows: setup.rows,
-            stored,
-            max_message_bytes: update.max_message_bytes,
-            drain: setup.drain,
-            history: ConnectionHistory::default(),
-            updates: setup.updates,
+            status: open.status,
+            stream,
+            has_buffered_input: !read.bytes.is_empty(),
+            read,
+            write: WriteBuffer::default(),
+            connection,
+            granted,
+            dialect,
+            state_message,
+            subscriber,
+            handover,
+            shared_stall: None,
+            delay_limit: None,
+            deferred_acks: VecDeque::new(),
+            waiter,
+            stop: Box::pin(open.shutdown.clone().cancelled_owned()),
+            stopping: false,
+            timer: Box::pin(sleep_until(now)),
+            now,
+            is_input_drained: false,
+            requested_at: None,
+            last_progress_at: now,
+            is_broker_slow: false,
+            acked_at: now,
+            is_backpressured: false,
+            requeued_at: None,
+            closing: None,
+            unmatched: 0,
+            retry_at: None,
+            made_progress: false,
+            subscribed: false,
         };
-        if update.has_persistent_routes || has_backlog {
-            connection.persist();
-        }
-        connection
+        // Process the messages that were withdrawn from removed routes before the broker redelivers
+        // them.
+        driver.poll_routes(&mut Context::from_waker(Waker::noop()));
+        driver.start_retained_set();
+        driver.publish_state(true);
+        driver
     }
 
-    /// Makes the session persistent, if it is not already.
-    fn persist(&mut self) {
-        if !std::mem::replace(&mut self.has_persistent_routes, true)
-            && let Some(rows) = &self.rows
-        {
-            rows.save_session(&self.session.broker.name, self.client_id.as_str());
-            self.session.restore(rows.clone(), self.stored.take());
-        }
-    }
-
-    /// Forgets an added session that is drained, and waits until a reload gives it a route again.
-    async fn retire(&mut self) {
-        info!(
-            client_id = self.client_id.as_str(),
-            "closed a session that no route uses"
-        );
-        if std::mem::take(&mut self.has_persistent_routes)
-            && let Some(rows) = &self.rows
-        {
-            rows.delete_session();
-        }
-        self.history = ConnectionHistory::default();
-        while self.session.handover.is_spare {
-            self.idle().await;
-        }
-    }
-
-    /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
-    pub(super) async fn run(mut self, shutdown: CancellationToken) {
-        while !shutdown.is_cancelled() {
-            let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
-            keep_connected(&mut self, &pool, status, &shutdown).await;
-            if !shutdown.is_cancelled() {
-                shutdown.run_until_cancelled(self.retire()).await;
-            }
-        }
-        let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
-        self.session.endpoints.on_disconnected(&state);
-        if let Some(row) = self.session.held_row.take() {
-            let held = std::mem::take(&mut self.session.endpoints.sinks.held);
-            row.save(held).await;
-        }
-    }
-
-    /// Returns whether the broker should keep the session between connections.
-    fn is_persistent(&self) -> bool {
-        self.has_persistent_routes && !self.session.broker.mqtt().clean_start
-    }
-
-    /// Describes the end of a connection or handshake, and chooses the delay after it.
-    fn disconnect(
-        &mut self,
-        close_reason: &CloseReason,
-        url: &BrokerUrl,
-        is_interrupted: bool,
-    ) -> Disconnect {
-        let retry = match close_reason.kind {
-            DisconnectKind::Redirected => self.redirected(close_reason, url),
-            DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
-            DisconnectKind::Requested => Retry::Now,
-            _ if is_interrupted => Retry::AtMost(MAX_DELAY_AFTER_INTERRUPT),
-            _ if close_reason.is_login_rejected() => Retry::Slow,
-            _ => Retry::Backoff,
-        };
-        close_reason.disconnect().with_retry(retry)
-    }
-
-    fn redirected(&mut self, close_reason: &CloseReason, from: &BrokerUrl) -> Retry {
-        let reference = close_reason
-            .server_reference
-            .as_ref()
-            .map_or("", Utf8Bytes::as_str);
-        let mut servers = reference.split(' ');
-        let server = servers.find_map(|text| URLS.parse_authority(text, from.tls).ok());
-        let Some(url) = server.filter(|_| self.session.broker.mqtt().follow_redirect) else {
-            return Retry::Slow;
-        };
-        info!(addr = %url, "following broker redirect");
-        self.history.redirect = Some((url, close_reason.code == Some(ReasonCode::ServerMoved)));
-        Retry::Backoff
-    }
-
-    /// Updates the history from a CONNACK, and warns if messages are at risk.
-    fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
-        let (granted, is_persistent) = (&accepted.granted, self.is_persistent());
-        let history = &mut self.history;
-        history
-            .negotiation
-            .connected(accepted.dialect, Instant::now());
-        debug!(
-            session_present = granted.session_present,
-            "broker accepted the connection"
-        );
-        if history.has_session && !granted.session_present && !accepted.dialect.is_legacy() {
-            self.session.metrics.session_lost.add(1);
-            warn!("broker lost the session, messages may be missing");
-        }
-        history.has_session = is_persistent;
-        if is_persistent && granted.session_expiry_secs == 0 {
-            warn!(
-                "broker does not persist the session, messages published while disconnected will \
-                 be lost"
-            );
-        }
-    }
-}
-
-impl<D: Dial> Connector for BrokerConnection<D> {
-    type Connection = AcceptedConnection<D::Stream>;
-
-    async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
-        let candidates = Dialect::candidates(&self.session.broker);
-        let dialect = self.history.negotiation.next(&candidates, Instant::now());
-        let (broker, dial) = (&*self.session.broker, &self.dial);
-        let request = connect_packet(broker, &self.client_id, dialect, self.is_persistent());
-        let max_message_bytes = self.max_message_bytes;
-        let attempt = async move {
-            let stream = dial.dial(broker, url).await?;
-            Ok(handshake(stream, broker, (request, dialect), max_message_bytes).await)
-        };
-        let result: Result<_, Disconnect> = tokio::select! {
-            biased;
-            () = self.updates.available() => {
-                Err(Disconnect::new(DisconnectKind::Requested, RELOAD_REASON))
-            }
-            result = attempt => result,
-        };
-        result?.map_err(|close_reason| {
-            let negotiation = &mut self.history.negotiation;
-            match negotiation.failed(&candidates, dialect, &close_reason) {
-                true => Disconnect::new(close_reason.kind, close_reason.description)
-                    .with_retry(Retry::Now),
-                false => self.disconnect(&close_reason, url, false),
-            }
+    /// Serves the connection until it ends.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Unfinished exchanges remain in [`ClientSession`].
+    pub(super) async fn serve(&mut self) -> CloseReason {
+        poll_fn(|cx| match self.poll_rounds(cx) {
+            Err(close_reason) => Poll::Ready(close_reason),
+            Ok(()) => Poll::Pending,
         })
+        .await
     }
 
-    async fn serve(
+    /// Returns whether any message was acknowledged, in which case the reconnect backoff is reset.
+    pub(super) const fn made_progress(&self) -> bool {
+        self.made_progress
+    }
+
+    /// Encodes the final packets, and returns the stream and the unsent bytes for the caller to
+    /// flush and close.
+    pub(super) fn into_closing_parts(mut self, close_reason: &CloseReason) -> (S, WriteBuffer) {
+        // The last batch that was read may not have reached its routes.
+        self.poll_routes(&mut Context::from_waker(Waker::noop()));
+        if close_reason.kind == DisconnectKind::Shutdown {
+            self.publish_state(false);
+        }
+        let in_flight = self.session.outbox.on_wire().try_into().unwrap_or(i64::MAX);
+        self.session.metrics.status.in_flight().dec_by(in_flight);
+        if let Some(disconnect) = close_reason
+            .send_code
+            .and_then(|reason| self.connection.close(reason))
+        {
+            // DISCONNECT fits any Maximum Packet Size, so encoding cannot fail.
+            let _: Result<usize, _> = self.connection.write(&disconnect, self.write.control());
+        }
+        (self.stream, self.write)
+    }
+
+    /// Runs the loop until it makes no progress. On `Ok`, a waker is registered for the next event.
+    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        for _ in 0..ROUNDS_PER_POLL {
+            self.now = Instant::now();
+            if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
+                self.stopping = true;
+            }
+            let paused = self.is_paused();
+            let read = self.poll_input(cx)?;
+            let routed = self.poll_routes(cx);
+            self.acknowledge()?;
+            self.send_deferred_acks(cx)?;
+            // Check timers before writing, because nothing else may wake the task to send their
+            // packets.
+            self.check_timers()?;
+            self.poll_resync(cx);
+            self.subscribe(cx)?;
+            self.encode_outgoing(cx)?;
+            let written = self.poll_output(cx)?;
+            if self.stopping && self.is_done() {
+                return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
+            }
+            let is_flushed = self.session.outbox.on_wire() == 0;
+            if let Some((_, close_reason)) = self
+                .closing
+                .take_if(|(at, _)| is_flushed || *at <= self.now)
+            {
+                return Err(close_reason);
+            }
+            let resumed = paused && !self.is_paused();
+            if !(read || routed || written || resumed) {
+                self.arm_timer(cx);
+                return Ok(());
+            }
+        }
+        cx.waker().wake_by_ref();
+        Ok(())
+    }
+
+    /// Returns whether no message is in flight in either direction.
+    fn is_done(&self) -> bool {
+        let ClientSession {
+            outbox,
+            inbox,
+            endpoints,
+            ..
+        } = &*self.session;
+        let is_flushed = self.deferred_acks.is_empty() && self.write.pending_bytes() == 0;
+        outbox.unfinished() == 0 && inbox.len() == 0 && endpoints.is_idle() && is_flushed
+    }
+
+    /// Returns whether this is an added session that has no routes and no backlog any more.
+    fn is_obsolete(&self) -> bool {
+        self.session.handover.is_spare
+            && self.session.filters.is_empty()
+            && self.session.retry_queue.is_empty()
+            && self.requeued_at.is_none()
+            && self.acked_at + DRAINED_AFTER <= self.now
+            && self.is_done()
+    }
+
+    /// Returns whether reading is paused. Each condition can clear without further input from the
+    /// broker, so a pause cannot deadlock.
+    fn is_paused(&self) -> bool {
+        let max_unacked =
+            usize::from(self.session.broker.mqtt().receive_maximum.as_u16()).max(64) * 16;
+        let sources = &self.session.endpoints.sources;
+        // Keep reading while our own messages are in flight: their acknowledgements are queued
+        // behind the broker's messages.
+        (sources.is_full() && self.session.outbox.on_wire() == 0)
+            || sources.blocked_until().is_some()
+            || self.write.control_bytes() > MAX_CONTROL_BYTES
+            || self.session.inbox.len() + self.deferred_acks.len() >= max_unacked
+    }
+
+    /// Decodes buffered packets, reading once first if there are none. Returns whether it made
+    /// progress.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        self.is_input_drained = false;
+        if self.is_paused() {
+            return Ok(false);
+        }
+        if !self.has_buffered_input {
+            match self.read.poll_fill(&mut self.stream, cx) {
+                Poll::Pending => {
+                    self.is_input_drained = true;
+                    return Ok(false);
+                }
+                Poll::Ready(Ok(0)) => return Err(CloseReason::LOST),
+                Poll::Ready(Err(error)) => return Err(CloseReason::LOST.with_detail(&error)),
+                Poll::Ready(Ok(_)) => {}
+            }
+        }
+        self.has_buffered_input = true;
+        while !self.is_paused() {
+            let now = self.now.into_std();
+            let received = self.connection.receive(&mut self.read.bytes, now);
+            let Some(event) = received.map_err(CloseReason::violation)? else {
+                self.has_buffered_input = false;
+                break;
+            };
+            self.on_event(event)?;
+        }
+        Ok(true)
+    }
+
+    fn on_event(&mut self, event: ServerEvent) -> Result<(), CloseReason> {
+        let packet = match &event {
+            ServerEvent::Publish(_)
+            | ServerEvent::TooLarge { .. }
+            | ServerEvent::Malformed { .. }
+            | ServerEvent::Duplicate { .. } => PacketType::Publish,
+            ServerEvent::Release(_) => PacketType::PubRel,
+            ServerEvent::Acknowledged(packet, _) => *packet,
+            ServerEvent::Suback(_) => PacketType::Suback,
+            ServerEvent::Unsuback(_) => PacketType::Unsuback,
+            ServerEvent::Pong(_) => PacketType::Pingresp,
+            ServerEvent::Disconnect(_) => PacketType::Disconnect,
+            // The state machine rejects a second CONNACK.
+            ServerEvent::Accepted(_) | ServerEvent::Refused(_) => return Ok(()),
+        };
+        self.session.metrics.packets_in(packet).add(1);
+        match event {
+            ServerEvent::Publish(publish) => {
+                self.on_publish(publish, None);
+                Ok(())
+            }
+            ServerEvent::TooLarge {
+                publish,
+                payload_bytes,
+            } => {
+                self.on_publish(publish, Some(PublishDefect::Skipped(payload_bytes)));
+                Ok(())
+            }
+            ServerEvent::Malformed { publish, violation } => {
+                self.on_publish(publish, Some(PublishDefect::Malformed(violation)));
+                Ok(())
+            }
+            ServerEvent::Duplicate { packet_id, qos } => self.on_repeated(packet_id, qos),
+            ServerEvent::Release(packet_id) => {
+                let (is_known, token) = self.session.inbox.release(packet_id);
+                let pubcomp = self.connection.complete(packet_id, is_known);
+                self.send_after_commit(token, pubcomp)
+            }
+            ServerEvent::Acknowledged(packet, ack) => self.on_acknowledged(packet, &ack),
+            ServerEvent::Suback(suback) => self.on_suback(&suback),
+            ServerEvent::Unsuback(unsuback) => {
+                for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
+                    let no_local = self.dialect.has_no_local(self.session.broker.mqtt());
+                    self.session.filters.unsubscribed(&filter, no_local);
+                }
+                self.requested_at = self.subscriber.is_waiting().then_some(self.now);
+                self.report_subscription_status();
+                Ok(())
+            }
+            ServerEvent::Pong(rtt) => {
+                if let Some(rtt) = rtt {
+                    self.session.metrics.status.set_rtt(rtt);
+                }
+                self.on_pingresp();
+                match self.is_obsolete() {
+                    true => Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN)),
+                    false => Ok(()),
+                }
+            }
+            ServerEvent::Disconnect(disconnect) => Err(CloseReason::from_disconnect(disconnect)),
+            ServerEvent::Accepted(_) | ServerEvent::Refused(_) => Ok(()),
+        }
+    }
+
+    fn on_suback(&mut self, suback: &Suback) -> Result<(), CloseReason> {
+        for code in &suback.codes {
+            self.session.metrics.suback(*code);
+        }
+        if self.session.retained.is_receiving_set() {
+            self.session.retained.restart_quiet_period(self.now);
+        }
+        let result = self.subscriber.on_suback(suback, self.now);
+        self.requested_at = self.subscriber.is_waiting().then_some(self.now);
+        result.map_err(|error| {
+            warn!(misfit = %error, "unexpected SUBACK from broker");
+            CloseReason::new(
+                DisconnectKind::ProtocolError,
+                "the broker sent an unexpected SUBACK",
+            )
+            .with_send_code(ReasonCode::ProtocolError)
+        })?;
+        self.report_subscription_status();
+        Ok(())
+    }
+
+    /// Sends the next SUBSCRIBE and UNSUBSCRIBE packets once their filters are committed to the
+    /// store.
+    fn subscribe(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        if let Some(handover) = &mut self.handover
+            && let Poll::Ready(stale) = handover.as_mut().poll(cx)
+        {
+            self.handover = None;
+            self.subscriber.queue_unsubscribe(&stale);
+        }
+        let token = self.session.filters.commit_token();
+        if self.is_committed(token, cx) {
+            self.send_subscription_requests()?;
+        }
+        Ok(())
+    }
+
+    fn send_subscription_requests(&mut self) -> Result<(), CloseReason> {
+        while let Some(packet) = self.subscriber.next_packet() {
+            self.send_control(&packet)?;
+            self.requested_at.get_or_insert(self.now);
+        }
+        if !self.subscribed {
+            // With no filters, no SUBACK will arrive.
+            self.report_subscription_status();
+        }
+        Ok(())
+    }
+
+    /// Reports each source's subscription status to its route once all requests are acknowledged.
+    fn report_subscription_status(&mut self) {
+        if !self.subscriber.is_idle() {
+            return;
+        }
+        self.subscribed = true;
+        if self.subscriber.refused().next().is_none() {
+            self.session.handover.subscribed.cancel();
+        }
+        for filter in self.subscriber.refused() {
+            self.session.filters.refused(filter);
+        }
+        self.session.update_filter_history();
+        for (source, status) in self.subscriber.statuses() {
+            self.session
+                .endpoints
+                .subscribed(source, status, &self.granted);
+            if let SubscriptionStatus::Refused(reason) = status {
+                info!(
+                    source,
+                    reason = reason,
+                    "route cannot subscribe at the broker"
+                );
+            }
+        }
+    }
+
+    fn is_committed(&mut self, token: JournalToken, cx: &mut Context<'_>) -> bool {
+        self.waiter.poll(token, cx).is_ready()
+    }
+
+    /// Sends an acknowledgement once `token` is committed, after all earlier acknowledgements.
+    /// [MQTT5 4.6]
+    fn send_after_commit(
         &mut self,
-        accepted: Self::Connection,
-        open: weida_net::OpenConnection<'_>,
-    ) -> Disconnect {
-        self.connected(&accepted);
-        let (updates, drain) = (Arc::clone(&self.updates), self.drain);
-        let (dialect, connected_at) = (accepted.dialect, Instant::now());
-        let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
-        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open);
-        let drained = async {
-            open.shutdown.cancelled().await;
-            sleep(drain).await;
-        };
-        let close_reason = tokio::select! {
-            biased;
-            close_reason = driver.serve() => close_reason,
-            () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
-            () = open.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
-            () = updates.available() => {
-                driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
-                driver.serve().await
-            }
-        };
-        let made_progress = driver.made_progress();
-        let (stream, write) = driver.into_closing_parts(&close_reason);
-        let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
-        let negotiation = &mut self.history.negotiation;
-        negotiation.disconnected(dialect, &close_reason, unproductive_for);
-        let is_interrupted =
-            self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
-        let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
-        let reason = format!("{disconnect} ({})", open.url).into();
-        self.session.disconnected(
-            &close_reason,
-            &reason,
-            made_progress,
-            updates.is_abandoned(),
-        );
-        if close_reason.send_code.is_some() {
-            close(stream, write).await;
+        token: JournalToken,
+        packet: Packet,
+    ) -> Result<(), CloseReason> {
+        if token == JournalToken::COMMITTED && self.deferred_acks.is_empty() {
+            return self.send_control(&packet);
         }
-        // Back off after a takeover even if the connection made progress.
-        disconnect.with_progress(made_progress && close_reason.kind != DisconnectKind::TakenOver)
+        self.deferred_acks.push_back((token, packet));
+        Ok(())
     }
 
-    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
-        // Applied only now, or the pool would attribute the failed attempt to the redirect target.
-        if let Some((url, is_permanent)) = self.history.redirect.take() {
-            self.pool.redirect(url, is_permanent);
+    /// Sends the deferred acknowledgements whose store commits have completed.
+    fn send_deferred_acks(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        while let Some(packet) = self.waiter.next_committed(&mut self.deferred_acks, cx) {
+            self.send_control(&packet)?;
         }
-        self.session
-            .endpoints
-            .on_disconnected(&disconnect.route_state(url));
+        Ok(())
     }
 
-    fn version(&self, accepted: &Self::Connection) -> Option<String> {
-        Some(accepted.dialect.name().to_owned())
-    }
-
-    async fn idle(&mut self) {
-        self.updates.available().await;
-        while let Some(update) = self.updates.take() {
-            if update.has_persistent_routes {
-                self.persist();
-            }
-            self.session.handover = update.handover;
-            let (broker, previous) = (update.broker, &self.session.broker);
-            self.pool.clear_redirect();
-            if Dialect::candidates(&broker) != Dialect::candidates(previous) {
-                self.history.negotiation.restart();
-            }
-            // With the same addresses, the pool stays with the server that works.
-            if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
-                self.pool.reconfigure(broker.urls.clone(), broker.reconnect);
-            }
-            self.max_message_bytes = update.max_message_bytes;
-            self.session.broker = broker;
-            self.session.subscriptions = Arc::new(update.subscriptions);
-            self.session.endpoints.reload(update.endpoints);
+    /// Queues a control packet for writing.
+    fn send_control(&mut self, packet: &Packet) -> Result<(), CloseReason> {
+        let written = self.connection.write(packet, self.write.control());
+        if let Err(error) = written {
+            warn!(%error, "failed to write control packet");
+            return Err(CloseReason::new(
+                DisconnectKind::ProtocolError,
+                "the broker's Maximum Packet Size is too small",
+            ));
         }
+        let metrics = &self.session.metrics;
+        metrics.packets_out(packet.packet_type()).add(1);
+        Ok(())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn third_takeover_within_a_minute_pauses_reconnecting() {
-        let (mut history, start) = (ConnectionHistory::default(), Instant::now());
-        let mut taken_over = |secs| history.taken_over(start + Duration::from_secs(secs));
-        assert_eq!([0, 30, 70].map(&mut taken_over), [Retry::Backoff; 3]);
-        assert_eq!(taken_over(80), Retry::After(TAKEOVER_PAUSE));
-        assert_eq!(taken_over(400), Retry::Backoff);
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        match self.write.poll_write(&mut self.stream, cx) {
+            Poll::Ready(Ok(0)) => match Pin::new(&mut self.stream).poll_flush(cx) {
+                Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
+                Poll::Ready(Ok(())) | Poll::Pending => Ok(false),
+            },
+            Poll::Ready(Ok(_)) => Ok(true),
+            Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
+            Poll::Pending => Ok(false),
+        }
     }
 }

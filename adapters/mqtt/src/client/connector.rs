@@ -14,14 +14,14 @@ use weida_bridge::adapter::ComponentError;
 use weida_bridge::{ComponentContext, TaskScope};
 
 use super::assignment::{MAX_ADDED_SESSIONS, SessionAssignment};
-use super::config::ClientConfig;
-use super::connection::{BrokerConnection, ConnectionSetup};
 use super::dial::{Dial, Tcp};
-use super::metrics::BrokerMetrics;
+use super::reconnect::{BrokerConnection, ConnectionSetup};
 use super::reload::{Update, Updates};
-use crate::bridge::HeldValuesRow;
+use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
+use crate::config::client::ClientConfig;
 use crate::error::RunError;
-use crate::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
+use crate::metrics::client::BrokerMetrics;
+use crate::routes::client::HeldValuesRow;
 
 /// Timeout for the final store write after all connections have ended.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);

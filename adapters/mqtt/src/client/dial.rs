@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use weida_net::{BrokerUrl, Disconnect};
 
-use super::config::Broker;
+use crate::config::client::Broker;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

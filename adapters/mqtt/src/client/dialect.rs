@@ -16,8 +16,8 @@ use tracing::warn;
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;
-use super::config::Broker;
 use crate::codec::{ClientId, ReasonCode, TopicName, Version};
+use crate::config::client::Broker;
 use crate::config::{BrokerMqtt, VersionChoice};
 
 /// How long a fallback is tried first.

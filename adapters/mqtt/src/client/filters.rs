@@ -6,11 +6,12 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use super::subscriptions::{Replacement, subscription_id};
+use super::subscriptions::Replacement;
+use crate::broker::session::JournalToken;
+use crate::broker::store::BrokerRows;
+use crate::broker::store::rows::{FilterRow, ReaderRow};
 use crate::codec::{SubscribeOptions, TopicFilter};
-use crate::session::JournalToken;
-use crate::store::BrokerRows;
-use crate::store::rows::{FilterRow, ReaderRow};
+use crate::routes::client::subscription_id;
 
 /// Maximum length of a filter's `outlived` list. Dropping an entry can cause duplicates.
 const MAX_OUTLIVED: usize = 64;

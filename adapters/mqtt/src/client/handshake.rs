@@ -8,14 +8,14 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::close_reason::{CloseReason, describe};
-use super::config::Broker;
+use super::connection::AcceptedConnection;
 use super::dialect::Dialect;
-use super::driver::AcceptedConnection;
+use crate::broker::io::ReadBuffer;
 use crate::codec::{
     ClientId, Connack, Connect, ConnectProperties, Packet, Password, QoS, ReasonCode, UserName,
     Version, Violation, Will, WillProperties,
 };
-use crate::io::ReadBuffer;
+use crate::config::client::Broker;
 use crate::state::{ClientConnection, ClientLimits, HeartbeatAction, ServerEvent};
 use weida_net::DisconnectKind;
 

@@ -10,23 +10,9 @@ use std::hash::BuildHasher;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 use weida_bridge::AckTag;
 
+use crate::broker::session::{InboundQos2, JournalToken, Persister, Qos2State, StoredPacketId};
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
-use crate::session::{InboundQos2, JournalToken, Persister, Qos2State, StoredPacketId};
-
-/// How a message is acknowledged. Of the results of several routes, the greatest applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Disposition {
-    /// No route reads the topic.
-    Unmatched,
-    Accepted,
-    Rejected,
-    /// A request without a valid Response Topic.
-    InvalidRequest,
-    /// A request beyond the route's `max_pending_replies`.
-    TooManyRequests,
-    /// Not acknowledged. The broker redelivers it on the next connection.
-    Requeue,
-}
+use crate::routes::client::Disposition;
 
 /// Unacknowledged messages of the current connection and of earlier ones.
 #[derive(Debug, Default)]

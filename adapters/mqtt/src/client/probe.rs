@@ -4,12 +4,12 @@ use weida_bridge::adapter::ComponentError;
 use weida_net::{BrokerUrl, DisconnectKind};
 
 use super::close_reason::CloseReason;
-use super::config::Broker;
 use super::dial::{Dial, Tcp};
 use super::dialect::Dialect;
 use super::handshake::{connect_packet, handshake};
+use crate::broker::io::{WriteBuffer, close};
 use crate::codec::{ClientId, Connect, ReasonCode};
-use crate::io::{WriteBuffer, close};
+use crate::config::client::Broker;
 
 /// Logs in at the first address that accepts, and returns the protocol version.
 ///

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::bridge::PendingDelivery;
+use crate::broker::router::Message;
+use crate::broker::session::{JournalToken, MessageCopy, Persister};
 use crate::codec::{Publish, QoS};
-use crate::router::Message;
-use crate::session::{JournalToken, MessageCopy, Persister};
+use crate::routes::client::PendingDelivery;
 
 /// Writes the outgoing messages of one broker session to the store. Without a store, all operations
 /// are no-ops.

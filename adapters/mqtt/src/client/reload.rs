@@ -12,14 +12,14 @@ use weida_bridge::adapter::ComponentError;
 use weida_bridge::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
-use super::config::{Broker, BrokerSource, ClientConfig};
-use super::connection::ConnectionSetup;
 use super::connector::MqttClient;
-use super::metrics::BrokerMetrics;
+use super::reconnect::ConnectionSetup;
 use super::subscriptions::Subscriptions;
-use crate::bridge::BrokerEndpoints;
+use crate::broker::store::BrokerRows;
 use crate::codec::TopicFilter;
-use crate::store::BrokerRows;
+use crate::config::client::{Broker, BrokerSource, ClientConfig};
+use crate::metrics::client::BrokerMetrics;
+use crate::routes::client::BrokerEndpoints;
 
 /// The next configuration of a connection.
 pub(super) struct Update {
@@ -79,7 +79,7 @@ impl Update {
                 BrokerEndpoints::new(cx, &broker, metrics, number, routes)?;
             updates.push(Self {
                 broker: Arc::new(broker),
-                subscriptions,
+                subscriptions: Subscriptions::new(subscriptions),
                 endpoints,
                 max_message_bytes: config.max_message_bytes(),
                 has_persistent_routes,

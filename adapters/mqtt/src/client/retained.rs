@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use weida_bridge::Via;
 
 use crate::codec::{Publish, SubscriptionId, TopicName};
+use crate::routes::client::Novelty;
 
 /// Maximum memory for tracked topics. Values of other topics are forwarded on every connect.
 const MAX_BYTES: usize = 16 << 20;
@@ -19,21 +20,6 @@ const ENTRY_BYTES: usize = 128;
 /// message has arrived for this long, and none arrives between a following PINGREQ and its
 /// PINGRESP.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-
-/// What a message from the broker tells the routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Novelty {
-    /// It was just published.
-    Live,
-    /// It is a value of the retained set that has changed without our noticing.
-    Changed,
-    /// It is a value of the retained set on a topic that was not known.
-    New,
-    /// It is a value of the retained set that may be older than what the routes have forwarded.
-    Uncertain,
-    /// It is a value of the retained set that the routes have already received.
-    Unchanged,
-}
 
 /// Whether a message can be part of the retained set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,22 +10,22 @@ use weida_bridge::{MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;
-use super::config::Broker;
 use super::dialect::Dialect;
 use super::echo::EchoWindow;
 use super::filters::SessionFilters;
 use super::inbox::Inbox;
-use super::metrics::BrokerMetrics;
 use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
 use super::reload::Handover;
 use super::retained::RetainedTracker;
 use super::subscriptions::Subscriptions;
-use crate::bridge::{BrokerEndpoints, HeldValuesRow, PendingDelivery};
+use crate::broker::router::Message;
+use crate::broker::session::BacklogEntry;
+use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{Publish, QoS, TopicFilter};
-use crate::router::Message;
-use crate::session::BacklogEntry;
+use crate::config::client::Broker;
+use crate::metrics::client::BrokerMetrics;
+use crate::routes::client::{BrokerEndpoints, HeldValuesRow, PendingDelivery};
 use crate::state::{NegotiatedParams, Outbox, Resend};
-use crate::store::{BrokerRows, StoredSession};
 
 /// How long after a reconnect an interrupted QoS 2 exchange waits for its route to resend it.
 const QOS2_RESUME_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::store::key_hash;
 
 use crate::codec::{
     Packet, PacketId, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeFilters,
     SubscribeOptions, SubscribeProperties, SubscriptionId, TopicFilter, TopicName, Unsubscribe,
     UnsubscribeFilters, UserProperties,
 };
+use crate::routes::client::{SubscriptionSpec, SubscriptionStatus, subscription_id};
 use crate::state::{NegotiatedParams, request_id};
 
 /// Maximum number of filters in one packet. AWS IoT Core closes the connection over more.
@@ -30,16 +30,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const QOS_NOT_GRANTED: &str =
     "the broker does not grant the route's QoS; lower from.qos or set mqtt.qos_cap = \"lower\"";
 
-/// The filter and QoS that a source subscribes with.
-#[derive(Debug, Clone)]
-pub(crate) struct SubscriptionSpec {
-    pub(crate) filter: TopicFilter,
-    pub(crate) qos: QoS,
-}
-
 /// The filters of one connection, each with the sources that use it.
 #[derive(Debug, Default)]
-pub(crate) struct Subscriptions {
+pub(super) struct Subscriptions {
     entries: Vec<SubscriptionEntry>,
 }
 
@@ -48,17 +41,6 @@ struct SubscriptionEntry {
     spec: SubscriptionSpec,
     id: SubscriptionId,
     sources: Vec<usize>,
-}
-
-/// The status of a source's subscription.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SubscriptionStatus {
-    /// No SUBACK has arrived yet.
-    Pending,
-    /// The broker granted the subscription.
-    Granted,
-    /// The subscription failed for the given reason.
-    Refused(&'static str),
 }
 
 impl Subscriptions {
@@ -86,17 +68,6 @@ impl Subscriptions {
     pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> {
         self.entries.iter().map(|entry| &entry.spec.filter)
     }
-}
-
-/// Returns the Subscription Identifier of a filter.
-///
-/// The broker stores identifiers with the messages that it queues. An identifier is therefore a
-/// hash of its filter, so that it stays the same when other routes change. Bit 27 is always set, to
-/// avoid the small sequential identifiers that earlier builds assigned.
-pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
-    let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
-    let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-    SubscriptionId::new(hash >> 5 | 1 << 27).expect("28 bits with one set are a valid identifier")
 }
 
 /// Configured options that apply to every subscription.

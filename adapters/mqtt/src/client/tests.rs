@@ -39,13 +39,13 @@ use weida_bridge::{
 };
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
-use super::connection::BrokerConnection;
 use super::dial::Dial;
+use super::reconnect::BrokerConnection;
 use super::{Broker, BrokerMetrics, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::MQTT;
+use crate::broker::store::{BodyRefCounts, StoredBroker, lease_broker};
 use crate::codec::TopicFilter;
 use crate::config::VersionChoice;
-use crate::store::{BodyRefCounts, StoredBroker, lease_broker};
 use peer::ScriptedBroker;
 
 /// Transport that passes the broker's end of every new stream to the test.

@@ -12,11 +12,11 @@ use weida_net::PreparedTls;
 
 use super::MqttServer;
 use super::state::{ListenerHandle, ReloadTasks, ServerState};
-use crate::bridge::{Egress, IngressRoutes};
-use crate::config::Config;
-use crate::io::{
+use crate::broker::io::{
     BoundSocket, ListenerState, ServerContext, reauthorize_retained, reauthorize_sessions,
 };
+use crate::config::Config;
+use crate::routes::listener::{Egress, IngressRoutes};
 
 /// A configuration that can replace the active one. Dropping it changes nothing.
 pub struct PreparedConfig {

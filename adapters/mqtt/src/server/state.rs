@@ -17,21 +17,22 @@ use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
 use super::tenants::Tenants;
-use crate::bridge::{
-    Egress, EgressShared, IngressRoutes, PendingReplies, RouteSource, route_error,
+use crate::broker::GroupHandle;
+use crate::broker::cluster::{ListenerRole, Mesh, Peers, RemoteGroup};
+use crate::broker::io::{
+    self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
 };
+use crate::broker::replies::PendingReplies;
+use crate::broker::router::{RetainedMessages, Router, ShareSettings, StoredQueues};
+use crate::broker::session::{Journal, SessionTable};
+use crate::broker::sys::SysTopics;
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
 };
-use crate::io::{
-    self, BoundSocket, ListenerRole, ListenerState, ServerContext, TenantShare, server_limits,
-};
-use crate::mesh::Mesh;
 use crate::metrics::ListenerMetrics;
-use crate::router::{Peers, RemoteGroup, RetainedMessages, Router, ShareSettings, StoredQueues};
-use crate::session::{Journal, SessionTable};
-use crate::sys::SysTopics;
+use crate::routes::listener::{Egress, IngressRoutes, RouteSource};
+use crate::routes::route_error;
 
 /// Capacity of the channel that passes reloads to the server task.
 const RELOAD_CHANNEL_CAPACITY: usize = 8;
@@ -179,8 +180,8 @@ impl ServerState {
         cluster.is_none_or(|(shard, ..)| shard.index == PRIMARY_SHARD)
     }
 
-    fn destination(&self, group: &ListenerGroup) -> EgressShared {
-        EgressShared {
+    fn destination(&self, group: &ListenerGroup) -> GroupHandle {
+        GroupHandle {
             router: Arc::clone(&group.router),
             replies: Arc::clone(&group.replies),
             journal: Arc::clone(self.sessions.journal()),

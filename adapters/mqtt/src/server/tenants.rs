@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_bridge::Pressure;
 
+use crate::broker::io::{PublishFinisher, TenantShare};
+use crate::broker::quota::{Quota, QuotaPool};
+use crate::broker::router::RetainedQuota;
+use crate::broker::session::{MemoryBudget, SessionSlots};
 use crate::config::{AuthMethod, Config, Listener};
-use crate::io::{PublishFinisher, TenantShare};
-use crate::quota::{Quota, QuotaPool};
-use crate::router::RetainedQuota;
-use crate::session::{MemoryBudget, SessionSlots};
 
 /// Maximum number of publishes that may wait for their routes after their clients have
 /// disconnected.

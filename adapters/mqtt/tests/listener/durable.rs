@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{AckOn, MemoryRouteTable, Outcome, Store};
+use weida_mqtt::broker::store::keys::Table;
+use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, WillOnShutdown};
-use weida_mqtt::store::keys::Table;
-use weida_mqtt::store::rows::{SessionRow, decode_row, encode_row};
 
 use crate::common::client::message;
 use crate::common::{

@@ -9,11 +9,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional,
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::config::Count;
 use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Resent, Store as _};
+use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::codec::{
     Packet, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter,
 };
 use weida_mqtt::config::Reassign;
-use weida_mqtt::store::keys::Table;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{

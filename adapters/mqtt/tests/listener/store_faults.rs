@@ -6,12 +6,12 @@ use futures_util::FutureExt as _;
 use weida_bridge::Store;
 use weida_bridge::config::{Size, Time};
 use weida_bridge::store::{Batch, KeyRange};
+use weida_mqtt::broker::store::keys::{Table, listeners_heartbeat};
+use weida_mqtt::broker::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Unsubscribe, UserProperties,
 };
-use weida_mqtt::store::keys::{Table, listeners_heartbeat};
-use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
 
 use crate::common::client::message;
 use crate::common::{

@@ -4,7 +4,7 @@ mod props;
 mod vectors;
 
 use weida_bridge::SessionKey;
-use weida_mqtt::store::keys::StoredKey;
+use weida_mqtt::broker::store::keys::StoredKey;
 
 fn session() -> StoredKey {
     let ann = weida_bridge::Principal::user("ann");

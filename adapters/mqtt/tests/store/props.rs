@@ -7,11 +7,11 @@ use proptest::prelude::*;
 use weida_bridge::SessionKey;
 use weida_bridge::store::KeyRange;
 use weida_bridge::store::MemoryStore;
+use weida_mqtt::broker::store::keys::{self, QueueId, StoredKey, Table};
+use weida_mqtt::broker::store::rows::{MessageRow, decode_row, encode_row};
 use weida_mqtt::codec::{
     MessageProperties, Publish, PublishProperties, QoS, TopicName, UserProperties, Utf8Bytes,
 };
-use weida_mqtt::store::keys::{self, QueueId, StoredKey, Table};
-use weida_mqtt::store::rows::{MessageRow, decode_row, encode_row};
 
 fn text() -> impl Strategy<Value = Utf8Bytes> {
     "[^\u{0}]{0,12}".prop_map(|text| Utf8Bytes::parse(&text).expect("the text contains no NUL"))

@@ -7,12 +7,12 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weida_mqtt::codec::{PacketId, QoS, RetainHandling, SubscribeOptions, SubscriptionId};
-use weida_mqtt::store::keys::{self, QueueId, StoredKey};
-use weida_mqtt::store::rows::{
+use weida_mqtt::broker::store::keys::{self, QueueId, StoredKey};
+use weida_mqtt::broker::store::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
     decode_row, encode_row,
 };
+use weida_mqtt::codec::{PacketId, QoS, RetainHandling, SubscribeOptions, SubscriptionId};
 
 use super::session;
 

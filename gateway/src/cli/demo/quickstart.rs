@@ -53,7 +53,7 @@ pub(in crate::cli) struct Arguments {
 }
 
 /// The default log filter: warnings, and why an MQTT client was rejected or disconnected.
-const LOG_FILTER: &str = "warn,weida_mqtt::io=info,weida_mqtt::io::listener=warn";
+const LOG_FILTER: &str = "warn,weida_mqtt::broker::io=info,weida_mqtt::broker::io::listener=warn";
 
 const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)

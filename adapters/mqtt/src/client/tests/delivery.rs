@@ -4,13 +4,13 @@ use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::memory::IngressProbe;
 use weida_bridge::{DropCause, Outcome, SinkHandle};
 
-use super::super::subscriptions::subscription_id;
 use super::peer::id;
 use super::*;
+use crate::broker::store::rows::FilterRow;
 use crate::codec::{
     Ack, Packet, Publish, QoS, ReasonCode, SubscribeOptions, SubscriptionId, Utf8Bytes,
 };
-use crate::store::rows::FilterRow;
+use crate::routes::client::subscription_id;
 
 fn puback(packet_id: u16) -> Option<Packet> {
     Some(Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success)))

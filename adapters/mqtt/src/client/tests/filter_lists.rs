@@ -4,8 +4,8 @@ use weida_bridge::Outcome;
 
 use super::peer::id;
 use super::*;
-use crate::client::subscription_id;
 use crate::codec::{Ack, Packet, QoS, ReasonCode};
+use crate::routes::client::subscription_id;
 
 fn route_with(filters: &[&str]) -> Vec<BrokerSource> {
     let mut route = source("in", "#", 1);

@@ -7,8 +7,8 @@ use weida_bridge::DropCause;
 use super::super::assignment::SessionAssignment;
 use super::peer::id;
 use super::*;
+use crate::broker::store::rows::FilterRow;
 use crate::codec::{Ack, Packet, QoS, ReasonCode, SubscribeOptions};
-use crate::store::rows::FilterRow;
 
 const FIRST: &str = "weida-0909090909090909";
 const SECOND: &str = "weida-0909090909090909-session-2";
@@ -150,7 +150,7 @@ async fn subscribed(peer: &mut ScriptedBroker) -> Vec<String> {
 /// Sends a message that the broker queued for `filter`, and expects its acknowledgement.
 async fn deliver(peer: &mut ScriptedBroker, filter: &str, topic: &str) {
     let mut publish = peer::publish(topic, "queued", QoS::AtLeastOnce, 1);
-    let subscription = crate::client::subscription_id(&TopicFilter::parse(filter).unwrap());
+    let subscription = crate::routes::client::subscription_id(&TopicFilter::parse(filter).unwrap());
     publish.properties.subscription_ids.push(subscription);
     peer.write(&Packet::Publish(publish)).await;
     let puback = Packet::PubAck(Ack::new(id(1), ReasonCode::Success));
@@ -212,7 +212,7 @@ async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
     let rows = stored.session("b", FIRST).0;
     rows.save_session("b", FIRST);
     for filter in ["a/#", "b/#"] {
-        let id = crate::client::subscription_id(&TopicFilter::parse(filter).unwrap());
+        let id = crate::routes::client::subscription_id(&TopicFilter::parse(filter).unwrap());
         rows.put_filter(&FilterRow::new(
             filter,
             SubscribeOptions::default(),

@@ -1,0 +1,40 @@
+//! The MQTT broker behind the gateway's listeners.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `io` | Listening sockets, handshakes, and the task that drives each connection |
+//! | `auth`, `acl` | Authentication and authorization |
+//! | `session` | Sessions, queues, wills and takeover |
+//! | `router` | Subscription matching, shared subscriptions and retained messages |
+//! | `replies` | Routed requests that wait for a client's reply |
+//! | [`store`] | Persistence of sessions and retained messages |
+//! | `quota` | The tenants' shares of a limit |
+//! | `sys` | The `$SYS` topics |
+//! | `cluster` | Spreads the sessions over the shards of a cluster |
+
+pub(crate) mod acl;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod io;
+pub(crate) mod quota;
+pub(crate) mod replies;
+pub(crate) mod router;
+pub(crate) mod session;
+pub mod store;
+pub(crate) mod sys;
+
+use std::sync::Arc;
+
+use self::replies::PendingReplies;
+use self::router::Router;
+use self::session::Journal;
+use crate::metrics::ListenerMetrics;
+
+/// The parts of a listener group that are needed to deliver messages to its sessions.
+#[derive(Debug, Clone)]
+pub(crate) struct GroupHandle {
+    pub(crate) router: Arc<Router>,
+    pub(crate) replies: Arc<PendingReplies>,
+    pub(crate) journal: Arc<dyn Journal>,
+    pub(crate) metrics: Arc<ListenerMetrics>,
+}

@@ -1,0 +1,128 @@
+//! Serves the channels that front ends open to a shard.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, Span, field, info};
+use weida_bridge::auth::LoginError;
+use weida_bridge::cluster::Channel;
+
+use super::super::relay::ShardEnd;
+use super::super::relay::protocol::{
+    ACCEPTED, Action, PERMITTED, Request, RequestError, UNPERMITTED,
+};
+use crate::broker::io::handshake::{Handshake, evicted, run};
+use crate::broker::io::{ConnectRejection, PublishHandlerFactory, ServerContext, Stream};
+use crate::metrics::{CloseCause, RejectionCause};
+
+/// Serves one channel until it ends.
+pub(crate) async fn serve_channel<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    shard: Arc<ShardEnd>,
+    mut channel: Channel,
+    stop: CancellationToken,
+) {
+    // Boxed, because the handshake needs more memory than an idle session should hold.
+    let handshake = Box::pin(async {
+        let mut handshake = Handshake::new(&server, Instant::now());
+        let request = Request::read(&mut channel, &mut handshake.read);
+        let request = stop.run_until_cancelled(timeout_at(handshake.deadline, request));
+        let request = match request.await?.ok()? {
+            Ok(request) => request,
+            Err(RequestError::Ended) => return None,
+            Err(error) => {
+                info!(%error, "invalid request from a front end");
+                return None;
+            }
+        };
+        let connections = shard.connections(request.front_end, &stop);
+        let client = match request.action {
+            Action::Connect(client) => client,
+            Action::Close(number, request) => {
+                connections.close(number, request);
+                return hold_open(channel, &stop).await.and(None);
+            }
+            Action::Shutdown { ack_timeout } => {
+                connections.shut_down(ack_timeout);
+                return hold_open(channel, &stop).await.and(None);
+            }
+        };
+        let (stop, remote) = (connections.stop.clone(), client.address);
+        let connection = connections.insert(client.number);
+        send(&mut channel, ACCEPTED).await.ok()?;
+        Span::current().record("addr", field::display(remote));
+        let started_at = handshake.started_at.checked_sub(client.elapsed);
+        handshake.started_at = started_at.unwrap_or(handshake.started_at);
+        handshake.relayed = Some(client);
+        let limits = shard.admission_limits(&server.limits);
+        server.admission.set_limits(&limits);
+        let permit = server.admission.admit(remote.ip());
+        let eviction = evicted(&permit);
+        let admitted = tokio::select! {
+            biased;
+            admitted = handshake.run(Stream::Relayed(channel), remote, permit, &stop) => admitted,
+            () = eviction => {
+                server.count_rejected_connect(RejectionCause::RateLimited);
+                None
+            }
+        };
+        if admitted.is_none() {
+            server.metrics.count_closed(CloseCause::Handshake);
+        }
+        Some((admitted?, connection, stop))
+    });
+    let Some(((driver, connected), mut connection, stop)) = handshake.await else {
+        return;
+    };
+    let client = Arc::downgrade(&connected.session_guard.client_handle);
+    let close = async {
+        connection.close_on_request(&client).await;
+        pending().await
+    };
+    let span = connected.span();
+    tokio::select! {
+        biased;
+        () = close => {}
+        () = Box::pin(run(server, connected, driver, stop)).instrument(span) => {}
+    }
+}
+
+async fn send(channel: &mut Channel, status: u8) -> io::Result<()> {
+    channel.write_u8(status).await?;
+    channel.flush().await
+}
+
+/// Accepts a request, and waits until the front end closes its channel or the shard stops.
+async fn hold_open(mut channel: Channel, stop: &CancellationToken) -> Option<()> {
+    send(&mut channel, ACCEPTED).await.ok()?;
+    stop.run_until_cancelled(channel.read_u8()).await.map(drop)
+}
+
+/// Tells the front end of a relayed connection that the client has logged in.
+pub(crate) async fn announce_login(stream: &mut Stream, has_permission: bool) -> io::Result<()> {
+    let Stream::Relayed(channel) = stream else {
+        return Ok(());
+    };
+    let status = match has_permission {
+        true => PERMITTED,
+        false => UNPERMITTED,
+    };
+    send(channel, status).await
+}
+
+impl<I: PublishHandlerFactory> Handshake<'_, I> {
+    /// Verifies the certificates of a relayed client against this gateway's CAs and revocation
+    /// lists, which then apply for as long as the client is connected.
+    pub(crate) fn verify_relayed_certificates(&mut self) -> Result<(), ConnectRejection> {
+        if let (Some(client), Some(tls)) = (&self.relayed, &self.server.tls) {
+            let denied = LoginError::Denied("the shard's gateway rejects the client certificate");
+            let verified = tls.relayed_client(&client.certificates);
+            self.tls = Some(Box::new(verified.map_err(|_| denied)?));
+        }
+        Ok(())
+    }
+}

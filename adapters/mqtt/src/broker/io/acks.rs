@@ -1,0 +1,206 @@
+//! Queue of pending acknowledgements, in the order in which their publishes arrived. [MQTT5 4.6]
+
+use std::collections::VecDeque;
+
+use crate::broker::session::JournalToken;
+use crate::codec::{PacketId, QoS, ReasonCode};
+
+/// The result of a QoS 1 or 2 publish. When several results are combined, the greatest applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PublishVerdict {
+    /// No subscriber or route matched: 0x10.
+    NoSubscribers,
+    /// Accepted by all recipients: 0x00.
+    Accepted,
+    /// Rejected with a reason code.
+    Refused(PublishRejection),
+    /// The outcome is unknown, so no acknowledgement is sent.
+    Withheld,
+}
+
+/// The rejection of a publish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PublishRejection {
+    pub(crate) code: ReasonCode,
+    pub(crate) cause: crate::metrics::RejectionCause,
+    /// Reason String for the client. It is a constant and never contains client input.
+    pub(crate) reason: Option<&'static str>,
+    /// Whether an MQTT 3.1.1 client stays connected and is acknowledged, whatever `v3_deny_action`
+    /// says.
+    pub(crate) keeps_connection: bool,
+}
+
+impl PublishRejection {
+    pub(crate) const fn new(code: ReasonCode, cause: crate::metrics::RejectionCause) -> Self {
+        Self {
+            code,
+            cause,
+            reason: None,
+            keeps_connection: false,
+        }
+    }
+
+    pub(crate) const fn with_reason(self, reason: &'static str) -> Self {
+        Self {
+            reason: Some(reason),
+            ..self
+        }
+    }
+}
+
+impl PartialOrd for PublishRejection {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for PublishRejection {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.code.code().cmp(&other.code.code())
+    }
+}
+
+/// The unacknowledged publishes of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct AckQueue {
+    entries: VecDeque<QueuedAck>,
+    /// Serial number of the front entry.
+    first: u64,
+}
+
+#[derive(Debug)]
+struct QueuedAck {
+    ack: PendingAck,
+    pending: u32,
+}
+
+/// An acknowledgement to send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PendingAck {
+    pub(crate) packet_id: PacketId,
+    pub(crate) qos: QoS,
+    pub(crate) verdict: PublishVerdict,
+    /// The store commit that the acknowledgement must wait for.
+    pub(crate) commit: JournalToken,
+}
+
+impl AckQueue {
+    /// Appends a publish that waits for one [`settle`](Self::settle), and returns its serial
+    /// number.
+    pub(crate) fn push(&mut self, packet_id: PacketId, qos: QoS) -> u64 {
+        self.entries.push_back(QueuedAck {
+            ack: PendingAck {
+                packet_id,
+                qos,
+                verdict: PublishVerdict::NoSubscribers,
+                commit: JournalToken::COMMITTED,
+            },
+            pending: 1,
+        });
+        self.first + self.entries.len() as u64 - 1
+    }
+
+    /// Makes a publish wait for `count` more results.
+    pub(crate) fn expect(&mut self, serial: u64, count: u32) {
+        if let Some(entry) = self.entry(serial) {
+            entry.pending += count;
+        }
+    }
+
+    /// Makes the acknowledgement also wait until `token` is committed.
+    pub(crate) fn wait_for_commit(&mut self, serial: u64, token: JournalToken) {
+        if token != JournalToken::COMMITTED
+            && let Some(entry) = self.entry(serial)
+        {
+            entry.ack.commit = entry.ack.commit.max(token);
+        }
+    }
+
+    pub(crate) fn settle(&mut self, serial: u64, verdict: PublishVerdict) {
+        if let Some(entry) = self.entry(serial) {
+            entry.ack.verdict = entry.ack.verdict.max(verdict);
+            entry.pending = entry.pending.saturating_sub(1);
+        }
+    }
+
+    /// Removes the oldest publish if all of its results have arrived.
+    pub(crate) fn pop(&mut self) -> Option<PendingAck> {
+        let settled = self.entries.front().is_some_and(|entry| entry.pending == 0);
+        let entry = settled.then(|| self.entries.pop_front()).flatten()?;
+        self.first += 1;
+        Some(entry.ack)
+    }
+
+    /// Removes all entries, settled or not.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = PendingAck> {
+        self.entries.drain(..).map(|entry| entry.ack)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn entry(&mut self, serial: u64) -> Option<&mut QueuedAck> {
+        let index = usize::try_from(serial.checked_sub(self.first)?).ok()?;
+        self.entries.get_mut(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::RejectionCause;
+
+    fn id(value: u16) -> PacketId {
+        PacketId::new(value).unwrap()
+    }
+
+    fn push(queue: &mut AckQueue, value: u16) -> u64 {
+        queue.push(id(value), QoS::AtLeastOnce)
+    }
+
+    fn pop(queue: &mut AckQueue) -> Option<(PacketId, PublishVerdict)> {
+        queue.pop().map(|ack| (ack.packet_id, ack.verdict))
+    }
+
+    #[test]
+    fn acks_are_sent_in_receipt_order() {
+        let mut queue = AckQueue::default();
+        let (a, b, c) = (
+            push(&mut queue, 1),
+            push(&mut queue, 2),
+            push(&mut queue, 3),
+        );
+        queue.settle(b, PublishVerdict::Accepted);
+        queue.settle(c, PublishVerdict::NoSubscribers);
+        assert_eq!(pop(&mut queue), None, "the first one is not settled");
+        queue.settle(a, PublishVerdict::Accepted);
+        assert_eq!(pop(&mut queue), Some((id(1), PublishVerdict::Accepted)));
+        assert_eq!(pop(&mut queue), Some((id(2), PublishVerdict::Accepted)));
+        assert_eq!(
+            pop(&mut queue),
+            Some((id(3), PublishVerdict::NoSubscribers))
+        );
+        assert_eq!((pop(&mut queue), queue.len()), (None, 0));
+    }
+
+    #[test]
+    fn most_severe_result_applies() {
+        let quota = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
+        let mut queue = AckQueue::default();
+        let a = push(&mut queue, 1);
+        queue.expect(a, 2);
+        queue.settle(a, PublishVerdict::NoSubscribers);
+        queue.settle(a, PublishVerdict::Refused(quota));
+        queue.settle(a, PublishVerdict::Accepted);
+        assert_eq!(
+            pop(&mut queue),
+            Some((id(1), PublishVerdict::Refused(quota)))
+        );
+        let b = push(&mut queue, 2);
+        queue.expect(b, 1);
+        queue.settle(b, PublishVerdict::Withheld);
+        queue.settle(b, PublishVerdict::Refused(quota));
+        assert_eq!(pop(&mut queue), Some((id(2), PublishVerdict::Withheld)));
+    }
+}

@@ -1,0 +1,125 @@
+//! Charges a connection's buffers to the memory budget, and keeps unfinished packets from
+//! occupying it.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::info;
+
+use super::super::handler::{PublishHandler, PublishHandlerFactory};
+use super::{BATCH_BYTES, BUDGET_POLL_INTERVAL, CloseReason, ConnectionDriver};
+use crate::broker::session::FREE_BYTES;
+use crate::codec::{ReasonCode, pending_topic};
+use crate::metrics::CloseCause;
+
+/// Memory charged for each unacknowledged publish of the client.
+const EXCHANGE_BYTES: usize = 16;
+/// Granularity of the memory accounting for a connection's buffers.
+const ACCOUNTING_STEP_BYTES: usize = 8 << 10;
+/// An unfinished packet is stalled if it takes longer than this to grow by a [`MIN_GROWTH`]th.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The required rate is proportional to the memory that the packet occupies, so a trickle of bytes
+/// does not keep a large one alive.
+const MIN_GROWTH: usize = 64;
+
+/// The progress of a packet of which more than [`FREE_BYTES`] have been read.
+#[derive(Debug)]
+pub(super) struct UnfinishedPacket {
+    /// The buffered bytes when the packet last made progress.
+    bytes: usize,
+    since: Instant,
+}
+
+impl UnfinishedPacket {
+    /// Returns when the driver has to check the packet again.
+    pub(super) fn deadline(&self, now: Instant) -> Instant {
+        (self.since + STALL_TIMEOUT).max(now + BUDGET_POLL_INTERVAL)
+    }
+}
+
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
+    /// Charges this connection's buffers to the memory budget, and pauses reading while it is
+    /// exhausted. Connections with small buffers are never affected.
+    pub(super) fn charge_budget(&mut self) -> Result<(), CloseReason> {
+        self.read.shrink();
+        let read = self.read.bytes.len();
+        let is_unfinished = read > FREE_BYTES && !self.has_buffered_input;
+        let buffered = read
+            + self.write.copied_bytes()
+            + self.handler.backlog_bytes()
+            + self.connection.unacknowledged() * EXCHANGE_BYTES;
+        // Rounded, so that the shared counter does not change with every packet.
+        self.share
+            .set(buffered.next_multiple_of(ACCOUNTING_STEP_BYTES));
+        self.share
+            .set_unfinished(if is_unfinished { read } else { 0 });
+        // A pause that the client did not cause must not count as a stall.
+        let was_over_budget = std::mem::take(&mut self.is_over_budget);
+        let is_held_back = self.is_paused() || (!was_over_budget && self.share.is_starved());
+        self.is_over_budget = self.share.is_starved();
+        if !is_unfinished {
+            self.unfinished = None;
+            return Ok(());
+        }
+        let previous = self
+            .unfinished
+            .as_ref()
+            .map(|packet| (packet.bytes, packet.since));
+        if let Some((bytes, since)) = previous
+            && !is_held_back
+            && read.saturating_sub(bytes) < bytes / MIN_GROWTH
+        {
+            return match self.now < since + STALL_TIMEOUT {
+                true => Ok(()),
+                false => self.close_if_memory_is_scarce(),
+            };
+        }
+        self.unfinished = Some(UnfinishedPacket {
+            bytes: read,
+            since: self.now,
+        });
+        if previous.is_some_and(|(bytes, _)| bytes > BATCH_BYTES) {
+            return Ok(());
+        }
+        self.authorize_unfinished()
+    }
+
+    /// Avoids buffering a large packet that would be refused anyway.
+    fn authorize_unfinished(&mut self) -> Result<(), CloseReason> {
+        let access = self.client_handle.access();
+        if access.is_empty() {
+            info!("closing connection: large packet from a client without permissions");
+            return Err(CloseReason::with_code(
+                CloseCause::NotAuthorized,
+                ReasonCode::NotAuthorized,
+            ));
+        }
+        if self.read.bytes.len() > BATCH_BYTES
+            && pending_topic(&self.read.bytes)
+                .is_some_and(|topic| !access.may_publish(&topic) && !access.is_route_reply(&topic))
+        {
+            self.connection.discard_payload(BATCH_BYTES);
+            self.has_buffered_input = true;
+        }
+        Ok(())
+    }
+
+    /// Closes a connection whose packet has stalled, if other clients need the memory. Waiting
+    /// cannot free it.
+    fn close_if_memory_is_scarce(&mut self) -> Result<(), CloseReason> {
+        if !self.share.crowds_out_others() {
+            return Ok(());
+        }
+        info!(
+            bytes = self.read.bytes.len(),
+            "closing connection: an unfinished packet has stalled and memory is scarce"
+        );
+        // Release it now, so that the next stalled connection is closed only if that is necessary.
+        self.share.set_unfinished(0);
+        self.share.set(0);
+        Err(CloseReason::with_code(
+            CloseCause::Limit,
+            ReasonCode::QuotaExceeded,
+        ))
+    }
+}

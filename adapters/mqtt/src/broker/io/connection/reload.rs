@@ -1,0 +1,34 @@
+//! Applies a configuration reload to an established connection.
+
+use super::super::handler::PublishHandlerFactory;
+use super::super::rate::RateLimiter;
+use super::{CloseReason, ConnectionDriver};
+use crate::broker::session::DisconnectRequest;
+
+impl<I: PublishHandlerFactory> ConnectionDriver<I> {
+    /// Switches to the listener's current configuration if it has changed. Its ACL rules, routes
+    /// and limits apply from now on. The values announced in CONNACK stay.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the listener no longer has the client's authentication method, or no ACL rule
+    /// admits the client.
+    pub(super) fn apply_reload(&mut self) -> Result<(), CloseReason> {
+        let Some(server) = self.server.successor() else {
+            return Ok(());
+        };
+        let login = self.client_handle.login();
+        let access = server.permissions_of(&login).ok();
+        let access = access.filter(|_| server.knows(&server.config.common.auth, &login.identity));
+        let access = access.ok_or(DisconnectRequest::Revoked)?;
+        self.login_watch.set_has_permission(!access.is_empty());
+        self.session.waker().wake();
+        if access.rate() != self.client_handle.access().rate() {
+            self.rate_limiter = RateLimiter::new(access.rate(), self.now);
+        }
+        self.client_handle.set_access(access);
+        server.handlers.reload(&mut self.handler);
+        self.server = server;
+        Ok(())
+    }
+}

@@ -1,0 +1,282 @@
+//! Takes an accepted connection through the transport handshake and CONNECT to a session.
+//!
+//! The checks run in this order: decoding, version, shutdown and limits, rate, authentication,
+//! client ID authorization, will, takeover. A rejected client therefore never disturbs an existing
+//! session.
+
+mod authorize;
+#[cfg(feature = "scram")]
+mod scram;
+mod teardown;
+mod transport;
+
+use std::future::pending;
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, debug};
+use weida_bridge::auth::{AdmitError, Permit};
+use weida_net::TlsClient;
+
+use self::authorize::AcquiredSession;
+pub(crate) use self::teardown::run;
+use self::teardown::{AdmittedClient, SessionGaugeGuard};
+use super::close::close;
+use super::connection::ConnectionDriver;
+use super::context::ServerContext;
+use super::handler::PublishHandlerFactory;
+use super::login_watch::LoginWatch;
+use super::read::ReadBuffer;
+use super::rejection::{ConnectRejection, LoggedProperties};
+use super::stream::Stream;
+use super::write::WriteBuffer;
+use crate::broker::auth::ClientAddr;
+use crate::broker::cluster::RelayedClient;
+use crate::broker::session::DisconnectRequest;
+use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
+use crate::metrics::{CloseCause, RejectionCause};
+use crate::state::{AcceptParams, Connection};
+
+/// Serves one accepted connection until it ends.
+pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    stream: Stream,
+    remote: ClientAddr,
+    stop: CancellationToken,
+) {
+    let started_at = Instant::now();
+    // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
+    let address = remote.ip().filter(|_| !server.is_proxy(remote));
+    let permit = server.admission.admit(address);
+    // Boxed, because the handshake needs more memory than an idle session should hold.
+    let handshake = Box::pin(async {
+        let (handshake, eviction) = (Handshake::new(&server, started_at), evicted(&permit));
+        tokio::select! {
+            biased;
+            admitted = handshake.run(stream, remote, permit, &stop) => admitted,
+            () = eviction => {
+                server.count_rejected_connect(RejectionCause::RateLimited);
+                None
+            }
+        }
+    });
+    let Some((driver, connected)) = handshake.await else {
+        server.metrics.count_closed(CloseCause::Handshake);
+        return;
+    };
+    let span = connected.span();
+    Box::pin(run(server, connected, driver, stop))
+        .instrument(span)
+        .await;
+}
+
+/// Returns a future that completes if the connection has a permit and is evicted.
+pub(crate) fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output = ()> + use<> {
+    let eviction = permit.as_ref().ok().map(Permit::evicted);
+    async {
+        match eviction {
+            Some(eviction) => eviction.await,
+            None => pending().await,
+        }
+    }
+}
+
+/// A connection whose handshake is in progress.
+pub(crate) struct Handshake<'a, I> {
+    pub(crate) server: &'a Arc<ServerContext<I>>,
+    pub(crate) started_at: Instant,
+    pub(crate) deadline: Instant,
+    pub(crate) read: ReadBuffer,
+    connection: Connection,
+    /// The SCRAM server-final message, to be sent in CONNACK.
+    server_proof: Option<bytes::Bytes>,
+    /// The client's address, once any PROXY header has been read.
+    remote: Option<ClientAddr>,
+    pub(crate) tls: Option<Box<TlsClient>>,
+    /// The unverified user name of a SCRAM exchange.
+    scram_user: Option<String>,
+    /// At a front end, counts the connection until it has sent CONNECT.
+    pub(crate) silent_permit: Option<Permit>,
+    /// At a front end, the CONNECT packet as it was received.
+    pub(crate) raw_connect: Vec<u8>,
+    /// In a shard, the front end's description of the client.
+    pub(crate) relayed: Option<RelayedClient>,
+}
+
+impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
+    pub(crate) fn new(server: &'a Arc<ServerContext<I>>, started_at: Instant) -> Self {
+        let deadline = started_at + server.config.handshake_timeout();
+        let connection = Connection::new(server.protocol_limits, deadline.into_std());
+        Self {
+            server,
+            started_at,
+            deadline,
+            read: ReadBuffer::new(),
+            connection,
+            server_proof: None,
+            remote: None,
+            tls: None,
+            scram_user: None,
+            silent_permit: None,
+            raw_connect: Vec::new(),
+            relayed: None,
+        }
+    }
+
+    /// Opens the transport and reads CONNECT. Also returns the client's address, and the slot of a
+    /// connection without a permit.
+    pub(crate) async fn receive(
+        &mut self,
+        stream: Stream,
+        remote: ClientAddr,
+        permit: &mut Result<Permit, AdmitError>,
+        stop: &CancellationToken,
+    ) -> Option<(
+        Stream,
+        ClientAddr,
+        Box<Connect>,
+        Option<OwnedSemaphorePermit>,
+    )> {
+        let transport = timeout_at(self.deadline, self.open(stream, remote, permit)).await;
+        let Ok(transport) = transport else {
+            self.server
+                .count_rejected_connect(RejectionCause::Malformed);
+            return None;
+        };
+        let (mut stream, remote, rejection_slot) = transport?;
+        self.remote = Some(remote);
+        let connect = tokio::select! {
+            biased;
+            () = stop.cancelled() => {
+                // A client that is still in its handshake at shutdown gets no response.
+                self.server.count_rejected_connect(RejectionCause::Draining);
+                return None;
+            }
+            read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
+                Ok(Ok(connect)) => connect,
+                Ok(Err(rejection)) => {
+                    Box::pin(self.refuse(stream, rejection, None)).await;
+                    return None;
+                }
+                Err(_) => {
+                    self.server.count_rejected_connect(RejectionCause::Malformed);
+                    return None;
+                }
+            },
+        };
+        Some((stream, remote, connect, rejection_slot))
+    }
+
+    pub(crate) async fn run(
+        mut self,
+        stream: Stream,
+        remote: ClientAddr,
+        mut permit: Result<Permit, AdmitError>,
+        stop: &CancellationToken,
+    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+        let (mut stream, remote, connect, _rejection_slot) =
+            self.receive(stream, remote, &mut permit, stop).await?;
+        let rejection = match &permit {
+            Ok(slot) => match self.admit(&mut stream, remote, &connect, stop, slot).await {
+                Ok(admitted) => {
+                    return self.start_session(stream, &connect, admitted, permit.ok()?);
+                }
+                Err(rejection) => rejection,
+            },
+            Err(error) => Some((*error).into()),
+        };
+        Box::pin(self.refuse(stream, rejection, Some(&connect))).await;
+        None
+    }
+
+    fn start_session(
+        mut self,
+        stream: Stream,
+        connect: &Connect,
+        admitted: AcquiredSession,
+        permit: Permit,
+    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+        let AcquiredSession {
+            session_guard,
+            assigned_id: assigned,
+            registration,
+        } = admitted;
+        let access = session_guard.client_handle.access();
+        let response_prefix = access.response_topics();
+        let admission = AcceptParams {
+            session_present: session_guard.resumed,
+            session_expiry_secs: session_guard.on_disconnect.expiry_secs,
+            assigned_client_id: assigned.and_then(|id| ClientId::parse(&id).ok()),
+            authentication_data: self.server_proof.take(),
+            ordered: access.is_ordered(),
+            response_information: response_prefix
+                .filter(|_| connect.properties.request_response_information == Some(true))
+                .and_then(|prefix| Utf8Bytes::parse(prefix.as_str()).ok()),
+        };
+        let connack = self.connection.accept(admission, Instant::now().into_std());
+        self.server.metrics.packets_in(PacketType::Connect).add(1);
+        self.server.metrics.connected(connect.version).add(1);
+        debug!(
+            claimed_id = ?session_guard.client_handle.session().key().client_id,
+            version = ?connect.version,
+            labels = ?LoggedProperties(&connect.properties.user_properties),
+            "client connected"
+        );
+        let gauge = SessionGaugeGuard::new(&self.server.metrics);
+        self.server
+            .metrics
+            .handshakes
+            .observe(self.started_at.elapsed().as_secs_f64());
+        // Boxed, because a future stores its arguments twice.
+        let mut driver = Box::new(ConnectionDriver::new(
+            Arc::clone(self.server),
+            stream,
+            self.read,
+            self.connection,
+            Arc::clone(&session_guard.client_handle),
+            LoginWatch::new(&session_guard.client_handle, permit, registration),
+        ));
+        let connected = AdmittedClient {
+            session_guard,
+            gauge,
+        };
+        if driver.send_connack(&connack).is_err() {
+            // The CONNACK exceeds the client's Maximum Packet Size, so the connection is unusable.
+            connected
+                .session_guard
+                .client_handle
+                .close(DisconnectRequest::Shutdown);
+        }
+        Some((driver, connected))
+    }
+
+    /// Sends a negative CONNACK if the version has one, and closes.
+    pub(crate) async fn refuse(
+        &mut self,
+        stream: Stream,
+        rejection: impl Into<Option<ConnectRejection>>,
+        connect: Option<&Connect>,
+    ) {
+        let Some(rejection) = rejection.into() else {
+            return;
+        };
+        self.server.count_rejected_connect(rejection.cause);
+        let user = connect.and_then(|connect| connect.user_name.as_ref());
+        let user = self
+            .scram_user
+            .as_deref()
+            .or_else(|| user.map(|name| name.as_str()));
+        let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
+        rejection.log(connect, user, certificate.as_ref());
+        self.server
+            .record_connect_rejection(rejection, connect, user, self.remote);
+        let mut write = WriteBuffer::default();
+        if let Some(connack) = self.connection.close(rejection.reason) {
+            // An encoding error leaves the client without a CONNACK.
+            let _: Result<usize, _> = self.connection.write(&connack, write.control());
+        }
+        close(stream, write).await;
+    }
+}

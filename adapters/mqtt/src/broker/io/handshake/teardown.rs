@@ -1,0 +1,220 @@
+//! Runs a session and cleans up after it. Its resources are released before waiting for the client
+//! to close.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
+use tracing::{Span, debug, info_span};
+
+use super::super::close::close;
+use super::super::context::ServerContext;
+use super::super::handler::{ClientEvent, PublishHandler, PublishHandlerFactory};
+use super::super::restore::WILL_GRACE_SECS;
+use super::super::stream::Stream;
+use super::super::tenant::PublishFinisher;
+use super::super::write::WriteBuffer;
+use crate::broker::io::connection::{
+    CloseReason, ConnectionDriver, ReleasedConnection, UnackedPublishes,
+};
+use crate::broker::session::{DisconnectRequest, SessionGuard};
+use crate::config::WillOnShutdown;
+use crate::metrics::{CloseCause, ListenerMetrics};
+use crate::state::Connection;
+
+/// An admitted client whose session is about to be served.
+pub(crate) struct AdmittedClient {
+    pub(crate) session_guard: SessionGuard,
+    pub(super) gauge: SessionGaugeGuard,
+}
+
+impl AdmittedClient {
+    /// Creates the span in which the session is served.
+    pub(crate) fn span(&self) -> Span {
+        let session = self.session_guard.client_handle.session();
+        let claimed_id = &session.key().client_id;
+        info_span!("session", session = session.number(), ?claimed_id)
+    }
+}
+
+/// Counts one session in the connected gauge. If it is dropped without a close reason, its task has
+/// panicked, and an internal error is counted.
+pub(super) struct SessionGaugeGuard {
+    metrics: Arc<ListenerMetrics>,
+    has_ended: bool,
+}
+
+impl SessionGaugeGuard {
+    pub(super) fn new(metrics: &Arc<ListenerMetrics>) -> Self {
+        metrics.session_connected();
+        Self {
+            metrics: Arc::clone(metrics),
+            has_ended: false,
+        }
+    }
+
+    fn record_close(&mut self, closed: CloseCause) {
+        self.has_ended = true;
+        self.metrics.count_closed(closed);
+    }
+}
+
+impl Drop for SessionGaugeGuard {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.metrics.count_closed(CloseCause::Internal);
+        }
+        self.metrics.session_disconnected();
+    }
+}
+
+/// Serves the session, releases its resources and closes the connection.
+pub(crate) async fn run<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    // Dropped last on a panic, so that the client ID is freed only after the driver has returned
+    // its messages.
+    connected: AdmittedClient,
+    mut driver: Box<ConnectionDriver<I>>,
+    stop: CancellationToken,
+) {
+    if stop.is_cancelled() {
+        // The shutdown may have been broadcast before this session was registered.
+        connected
+            .session_guard
+            .client_handle
+            .close(DisconnectRequest::Shutdown);
+    }
+    publish_event(&server, &connected, &stop, ClientEvent::Connected);
+    let close_reason = driver.serve().await;
+    // Boxed, because the cleanup needs more memory than an idle session should hold.
+    Box::pin(clean_up(server, connected, driver, stop, close_reason)).await;
+}
+
+/// Passes an event to the current routes, unless a shutdown has closed them.
+fn publish_event<I: PublishHandlerFactory>(
+    server: &ServerContext<I>,
+    connected: &AdmittedClient,
+    stop: &CancellationToken,
+    event: ClientEvent,
+) {
+    if !stop.is_cancelled() {
+        let (successor, client) = (server.successor(), &connected.session_guard.client_handle);
+        let current = successor.as_deref().unwrap_or(server);
+        current.handlers.publish_event(client, event);
+    }
+}
+
+async fn clean_up<I: PublishHandlerFactory>(
+    server: Arc<ServerContext<I>>,
+    mut connected: AdmittedClient,
+    driver: Box<ConnectionDriver<I>>,
+    stop: CancellationToken,
+    close_reason: CloseReason,
+) {
+    connected.gauge.record_close(close_reason.cause);
+    debug!(reason = close_reason.cause.as_str(), "connection ended");
+    let session = Arc::clone(connected.session_guard.client_handle.session());
+    let is_draining = connected.session_guard.client_handle.is_draining();
+    let policy = &mut connected.session_guard.on_disconnect;
+    if !close_reason.publish_will {
+        policy.will = None;
+    }
+    if let Some(secs) = close_reason.expiry_secs.filter(|_| policy.expiry_secs > 0) {
+        policy.expiry_secs = server.session_expiry(secs, &session.key().principal);
+    }
+    if close_reason.cause == CloseCause::QueueFull {
+        policy.expiry_secs = 0;
+    }
+    // A front end that runs out of time drops the connections that are still draining.
+    let is_dropped = close_reason.cause == CloseCause::Lost && is_draining;
+    policy.keep_will_stored = stop.is_cancelled()
+        && (close_reason.cause == CloseCause::Shutdown || is_dropped)
+        && policy.expiry_secs > 0
+        && session.persister().is_durable()
+        && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
+    if policy.keep_will_stored && !server.role.has_socket() {
+        // The shard may outlive the front end. The will is then due as after a restart.
+        policy.keep_will_stored = false;
+        if let Some(will) = &mut policy.will {
+            will.properties.delay_secs = will.properties.delay_secs.max(Some(WILL_GRACE_SECS));
+        }
+    }
+    let will = policy.take_immediate_will();
+    let ReleasedConnection {
+        stream,
+        write,
+        connection,
+        mut handler,
+        mut acks,
+    } = driver.release(will);
+    handler.flush(|serial, verdict| acks.settle(serial, verdict));
+    // If no route results are outstanding, drop `acks` now. That records the state of the QoS 2
+    // exchanges for a client that has already reconnected.
+    let acks = (!handler.is_idle()).then_some(acks);
+    // A takeover waits for the session guard, so this event precedes that of the next connection.
+    let event = ClientEvent::Disconnected(close_reason.cause);
+    publish_event(&server, &connected, &stop, event);
+    drop((connected.session_guard, connected.gauge));
+    if let Some(acks) = acks {
+        Box::pin(finish(&server.tenant.finisher, handler, acks)).await;
+    }
+    send_disconnect(stream, write, connection, close_reason).await;
+}
+
+/// Passes publishes that are still in their routes to the `PublishFinisher`, or waits for them here
+/// if it is full.
+async fn finish<N: PublishHandler>(
+    finisher: &PublishFinisher,
+    mut handler: N,
+    mut acks: UnackedPublishes,
+) {
+    let mut permit = finisher.try_reserve(&handler);
+    if permit.is_none() {
+        // Clients that keep reconnecting while a route is full must not exhaust memory or
+        // connection slots.
+        handler.abandon();
+        handler.flush(|serial, verdict| acks.settle(serial, verdict));
+        permit = finisher.try_reserve(&handler);
+    }
+    if handler.is_idle() {
+        return;
+    }
+    let finished = handler.finish(move |serial, verdict| acks.settle(serial, verdict));
+    match permit {
+        Some(permit) => finisher.spawn(permit, finished),
+        None => drop(finisher.abort.run_until_cancelled(finished).await),
+    }
+}
+
+async fn send_disconnect(
+    stream: Stream,
+    mut write: WriteBuffer,
+    mut connection: Connection,
+    close_reason: CloseReason,
+) {
+    if close_reason.cause == CloseCause::Lost {
+        return;
+    }
+    if let Some(disconnect) = close_reason
+        .reason
+        .and_then(|reason| connection.close(reason))
+    {
+        // A DISCONNECT that exceeds the client's Maximum Packet Size is omitted.
+        let _: Result<usize, _> = connection.write(&disconnect, write.control());
+    }
+    let client_disconnected = matches!(
+        close_reason.cause,
+        CloseCause::Client | CloseCause::ClientWithWill
+    );
+    if client_disconnected && write.pending_bytes() == 0 && stream.is_raw_socket() {
+        // The client has disconnected and nothing is left to write, so lingering is unnecessary.
+        return;
+    }
+    let closed = Box::pin(close(stream, write));
+    if close_reason.cause == CloseCause::Evicted {
+        // Another client needs the slot, so do not wait for this one.
+        closed.now_or_never();
+    } else {
+        closed.await;
+    }
+}

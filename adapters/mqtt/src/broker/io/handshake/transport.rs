@@ -1,0 +1,191 @@
+//! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tracing::{Span, field, info};
+use weida_bridge::auth::{AdmitError, Permit};
+use weida_net::ServerTls;
+
+use super::super::handler::PublishHandlerFactory;
+use super::super::proxy;
+use super::super::rejection::ConnectRejection;
+use super::super::stream::{Stream, with_prefix};
+use super::super::upgrade::upgrade;
+use super::Handshake;
+use crate::broker::auth::ClientAddr;
+use crate::broker::cluster::ListenerRole;
+use crate::codec::{Connect, ReasonCode, complete_packet};
+use crate::metrics::RejectionCause;
+use crate::state::Event;
+
+impl<I: PublishHandlerFactory> Handshake<'_, I> {
+    /// Reads the PROXY header, applies the connection limits, and performs the TLS and WebSocket
+    /// handshakes, as configured. Returns the client's address, and for a connection without a
+    /// permit one of the few slots in which it can get a negative CONNACK.
+    pub(super) async fn open(
+        &mut self,
+        mut stream: Stream,
+        mut remote: ClientAddr,
+        permit: &mut Result<Permit, AdmitError>,
+    ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
+        let server = self.server;
+        if self.relayed.is_some() {
+            return Some((stream, remote, None));
+        }
+        if let ClientAddr::Net(balancer) = remote
+            && server.is_proxy(remote)
+        {
+            stream.enable_quickack();
+            let client = self.read_proxy_header(&mut stream, balancer).await?;
+            remote = ClientAddr::Net(client);
+            Span::current().record("addr", field::display(remote));
+            let mut permits = permit.iter().chain(&self.silent_permit);
+            if let Err(error) = permits.try_for_each(|permit| permit.set_address(client.ip())) {
+                (*permit, self.silent_permit) = (Err(error), None);
+            }
+        }
+        let mut rejection_slot = None;
+        if let Err(error) = permit {
+            // Without TLS, a few rejected connections get a reason code. The rest are closed.
+            rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned().ok();
+            if rejection_slot.is_none() || server.tls.is_some() {
+                server.count_rejected_connect(ConnectRejection::from(*error).cause);
+                return None;
+            }
+        }
+        if server.tls.is_some() || server.mqtt().websocket.is_some() {
+            stream.enable_quickack();
+            // Boxed, because these handshakes need more memory than all other steps.
+            stream = Box::pin(self.upgrade_transport(stream)).await?;
+        }
+        Some((stream, remote, rejection_slot))
+    }
+
+    /// Performs the TLS and WebSocket handshakes, if configured.
+    async fn upgrade_transport(&mut self, mut stream: Stream) -> Option<Stream> {
+        let server = self.server;
+        if let Some(tls) = &server.tls {
+            stream = self.accept_tls(tls, stream).await?;
+        }
+        if let Some(rules) = &server.mqtt().websocket {
+            let max = server.config.max_packet_bytes();
+            match upgrade(stream, &mut self.read, rules, max).await {
+                Ok(upgraded) => stream = upgraded,
+                Err(cause) => {
+                    server.count_rejected_connect(cause);
+                    return None;
+                }
+            }
+        }
+        Some(stream)
+    }
+
+    async fn read_proxy_header(
+        &mut self,
+        stream: &mut Stream,
+        remote: SocketAddr,
+    ) -> Option<SocketAddr> {
+        loop {
+            match proxy::parse(&mut self.read.bytes) {
+                proxy::ProxyHeader::Client(client) => return Some(client),
+                proxy::ProxyHeader::Local => return Some(remote),
+                proxy::ProxyHeader::Malformed => {
+                    self.server
+                        .count_rejected_connect(RejectionCause::Malformed);
+                    return None;
+                }
+                proxy::ProxyHeader::NeedMore(_) => {
+                    let result = poll_fn(|cx| self.read.poll_fill(stream, cx)).await;
+                    if !matches!(result, Ok(1..)) {
+                        return None;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn accept_tls(&mut self, tls: &ServerTls, stream: Stream) -> Option<Stream> {
+        let Stream::Plain(socket) = stream else {
+            return None;
+        };
+        // Buffered bytes after the PROXY header are the start of the TLS handshake.
+        let early = self.read.bytes.split().freeze();
+        match tls.accept(with_prefix(early, socket)).await {
+            Ok((tls, client)) => {
+                self.tls = Some(Box::new(client));
+                Some(Stream::Tls(Box::new(tls)))
+            }
+            Err(error) => {
+                info!(%error, "TLS handshake failed");
+                self.server
+                    .count_rejected_connect(RejectionCause::NotAuthenticated);
+                None
+            }
+        }
+    }
+
+    /// Reads CONNECT, buffering at most 64 KiB.
+    pub(super) async fn read_connect(
+        &mut self,
+        stream: &mut Stream,
+    ) -> Result<Box<Connect>, Option<ConnectRejection>> {
+        match self.next_event(stream).await? {
+            Event::Connect(connect) => Ok(connect),
+            // The state machine allows no other first packet.
+            _ => Err(None),
+        }
+    }
+
+    /// Reads one complete packet.
+    pub(super) async fn next_event(
+        &mut self,
+        stream: &mut Stream,
+    ) -> Result<Event, Option<ConnectRejection>> {
+        let mut has_read = false;
+        loop {
+            if matches!(self.server.role, ListenerRole::FrontEnd(_))
+                && let Some(packet) = complete_packet(&self.read.bytes)
+            {
+                self.raw_connect = packet.to_vec();
+            }
+            let now = Instant::now().into_std();
+            match self.connection.receive(&mut self.read.bytes, now) {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) if has_read => stream.enable_quickack(),
+                Ok(None) => has_read = true,
+                Err(violation) => {
+                    self.server.metrics.malformed(violation.rule());
+                    let reason = violation.reason_code();
+                    let cause = match reason {
+                        ReasonCode::UnsupportedProtocolVersion
+                        | ReasonCode::BadAuthenticationMethod
+                        | ReasonCode::QosNotSupported
+                        | ReasonCode::RetainNotSupported => RejectionCause::Unsupported,
+                        ReasonCode::PacketTooLarge => RejectionCause::TooLarge,
+                        ReasonCode::ClientIdentifierNotValid => RejectionCause::BadName,
+                        _ => RejectionCause::Malformed,
+                    };
+                    return Err(Some(ConnectRejection::new(reason, cause)));
+                }
+            }
+            match poll_fn(|cx| self.read.poll_fill(stream, cx)).await {
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                    return Err(Some(ConnectRejection::new(
+                        ReasonCode::MalformedPacket,
+                        RejectionCause::Malformed,
+                    )));
+                }
+                Ok(0) | Err(_) => {
+                    self.server
+                        .count_rejected_connect(RejectionCause::Malformed);
+                    return Err(None);
+                }
+                Ok(_) => {}
+            }
+        }
+    }
+}

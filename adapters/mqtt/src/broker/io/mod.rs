@@ -1,0 +1,40 @@
+//! Network layer of the MQTT listener: accept loop, TLS, WebSocket and one driver task per
+//! connection. It reaches the routes only through the [`PublishHandler`] trait.
+
+mod acceptor;
+mod acks;
+mod close;
+mod connection;
+mod context;
+mod handler;
+pub(super) mod handshake;
+mod listener;
+mod listener_state;
+mod login_watch;
+mod proxy;
+mod rate;
+mod read;
+mod reauthorize;
+mod rejection;
+mod restore;
+mod stream;
+mod tenant;
+mod token_bucket;
+mod upgrade;
+mod will;
+mod write;
+
+pub(crate) use acks::{PublishRejection, PublishVerdict};
+pub(crate) use close::close;
+pub(crate) use connection::PauseBudget;
+pub(crate) use context::{ServerContext, server_limits};
+pub(crate) use handler::{ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory};
+pub(crate) use listener::{AcceptLoop, BoundSocket};
+pub(crate) use listener_state::ListenerState;
+pub(crate) use read::ReadBuffer;
+pub(crate) use reauthorize::{reauthorize_retained, reauthorize_sessions};
+pub(super) use rejection::ConnectRejection;
+pub(crate) use restore::restore;
+pub(super) use stream::Stream;
+pub(crate) use tenant::{PublishFinisher, TenantShare};
+pub(crate) use write::WriteBuffer;

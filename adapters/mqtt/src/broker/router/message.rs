@@ -1,0 +1,129 @@
+//! A published message, shared by all its copies.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::broker::session::PayloadCharge;
+use crate::codec::{Publish, TopicName};
+
+/// A published message. All subscribers' copies share one instance.
+#[derive(Debug)]
+pub(crate) struct Message {
+    /// Topic, payload and properties. The packet identifier, alias, subscription identifiers and
+    /// expiry differ per delivery and are unset.
+    publish: Publish,
+    received_at: Instant,
+    expires_at: Option<Instant>,
+    cost: usize,
+    /// Location in the store, once a copy has been written.
+    stored: OnceLock<ContentLocation>,
+    /// Orders the retained messages of a topic across the shards of a cluster. Otherwise 0.
+    version: AtomicU64,
+    /// The payload's charge against the memory budget.
+    pub(crate) charge: PayloadCharge,
+}
+
+impl Message {
+    /// Creates a message that was received at `now`.
+    pub(crate) fn new(mut publish: Publish, now: Instant) -> Self {
+        let expires_at = publish
+            .properties
+            .message
+            .lifetime()
+            .map(|lifetime| now + lifetime);
+        if let Some(message) = publish.properties.message.allocated_mut() {
+            message.message_expiry_secs = None;
+        }
+        Self::with_expiry(publish, now, expires_at)
+    }
+
+    /// Creates a message with the given receive and expiry times.
+    pub(crate) fn with_expiry(
+        mut publish: Publish,
+        received_at: Instant,
+        expires_at: Option<Instant>,
+    ) -> Self {
+        publish.dup = false;
+        publish.packet_id = None;
+        publish.properties.topic_alias = None;
+        let cost = cost(&publish);
+        Self {
+            publish,
+            received_at,
+            expires_at,
+            cost,
+            stored: OnceLock::new(),
+            version: AtomicU64::new(0),
+            charge: PayloadCharge::default(),
+        }
+    }
+
+    /// Returns the location in the store, calling `choose` if none is set yet.
+    pub(crate) fn store_as(&self, choose: impl FnOnce() -> ContentLocation) -> ContentLocation {
+        *self.stored.get_or_init(choose)
+    }
+
+    /// Returns the location in the store, if any.
+    pub(crate) fn stored(&self) -> Option<ContentLocation> {
+        self.stored.get().copied()
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_version(&self, version: u64) {
+        self.version.store(version, Ordering::Relaxed);
+    }
+
+    pub(crate) fn topic(&self) -> &TopicName {
+        &self.publish.topic
+    }
+
+    pub(crate) fn publish(&self) -> &Publish {
+        &self.publish
+    }
+
+    pub(crate) fn received_at(&self) -> Instant {
+        self.received_at
+    }
+
+    pub(crate) fn expires_at(&self) -> Option<Instant> {
+        self.expires_at
+    }
+
+    /// Returns the size counted for a queued copy: the content plus a fixed overhead.
+    pub(crate) fn cost(&self) -> usize {
+        self.cost
+    }
+}
+
+fn cost(publish: &Publish) -> usize {
+    let message = &publish.properties.message;
+    publish.topic.len()
+        + publish.payload.len()
+        + message.user_properties.wire_bytes()
+        + message.content_type.as_ref().map_or(0, |text| text.len())
+        + message.response_topic.as_ref().map_or(0, TopicName::len)
+        + message.correlation_data.as_ref().map_or(0, Bytes::len)
+        + 64
+}
+
+/// Returns the remaining Message Expiry Interval, rounded up so that it is never 0.
+pub(crate) fn seconds_left(expires_at: Instant, now: Instant) -> u32 {
+    let left = expires_at.saturating_duration_since(now);
+    let secs = left.as_secs() + u64::from(left.subsec_nanos() > 0);
+    u32::try_from(secs.max(1)).unwrap_or(u32::MAX)
+}
+
+/// The location of a message's content in the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ContentLocation {
+    /// Inside each copy's row.
+    Inline,
+    /// In a shared row with this ID.
+    Shared(u64),
+}

@@ -1,0 +1,612 @@
+//! Subscriptions and message fan-out for one listener group. A *listener group* is the listeners
+//! with the same `mqtt.group` and tenant.
+//!
+//! A publish reads an immutable snapshot of the subscription trie, and a subscribe replaces the
+//! snapshot, so publishers never wait for subscription changes. Copies are pushed directly into the
+//! sessions' queues. In a cluster, a publish is also forwarded to the other shards (see `cluster`).
+
+mod cow_map;
+mod message;
+mod replay;
+mod retained;
+mod settlement;
+mod shared;
+mod trie;
+mod waiting_sinks;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use cow_map::CowMap;
+pub(crate) use message::{ContentLocation, Message, seconds_left};
+pub(crate) use replay::RetainedReplays;
+pub(crate) use retained::{
+    Cursor as RetainedCursor, RetainedMessages, RetainedQuota, RetainedQuotaExceeded, WalkStatus,
+};
+pub(crate) use settlement::{
+    DeliveryTicket, FanOutTracker, OVERDUE_AFTER, QueueOutcome, QueueOutcomes, Recipient,
+    Settlement, SettlementStatus,
+};
+pub(super) use shared::ShareState;
+pub(crate) use shared::{
+    CLAIM_TIMEOUT, Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups,
+};
+use shared::{Dispatch, SharedSubscriptions};
+pub(crate) use trie::Trie;
+pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
+
+use crate::broker::auth::ClientLogin;
+use crate::broker::cluster::{Audience, Exchange, Forwarded, RemoteGroup};
+use crate::broker::session::{
+    BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
+};
+use crate::broker::store::keys::StoredKey;
+use crate::codec::{
+    QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter, TopicName,
+};
+
+/// Prefix of a shared subscription's filter.
+pub(super) const SHARE_PREFIX: &[u8] = b"$share/";
+/// Maximum number of subscription identifiers in one copy. They are not charged to the memory
+/// budget, and a client can make thousands of its filters match one topic.
+const MAX_SUBSCRIPTION_IDS: usize = 128;
+/// Maximum number of copies of one message for one session. The last serves all further matches.
+const MAX_COPIES_PER_SESSION: usize = 128;
+
+/// One session's subscription to one filter.
+#[derive(Debug, Clone)]
+pub(crate) struct Subscription {
+    pub(crate) session: Arc<Session>,
+    pub(crate) options: SubscribeOptions,
+    pub(crate) id: Option<SubscriptionId>,
+    /// Copies must be checked against the session's ACL rule.
+    pub(crate) filtered: bool,
+}
+
+/// Subscriptions and retained messages of one listener group.
+#[derive(Debug)]
+pub(crate) struct Router {
+    trie: ArcSwap<Trie<Subscription>>,
+    /// Serializes writers of `trie`.
+    write_lock: Mutex<()>,
+    shares: SharedSubscriptions,
+    retained: RetainedMessages,
+    waiting_sinks: WaitingSinks,
+    /// Set in a cluster with several shards.
+    remote: Option<RemoteGroup>,
+}
+
+/// The subscribers that a publish can reach.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum Scope<'a> {
+    /// Those on all shards.
+    #[default]
+    All,
+    /// Those on this shard.
+    Local,
+    /// Those on all shards, except the unshared subscriptions here, which have an earlier attempt.
+    Retry,
+    /// Those on this shard that another shard has selected.
+    Forwarded(&'a Audience),
+    /// Like `Forwarded`, except the unshared subscriptions, which have an earlier attempt.
+    ForwardedRetry(&'a Audience),
+}
+
+/// The context of one call of [`Router::publish`].
+#[derive(Debug, Default)]
+pub(crate) struct PublishContext<'a> {
+    /// Number of the publishing session, for No Local. `None` for routed messages and replies.
+    pub(crate) origin: Option<u64>,
+    /// Set if the message comes from a route.
+    pub(crate) tracker: Option<&'a FanOutTracker<'a>>,
+    /// Collects the number of each session that receives a copy. If set, a shared subscription
+    /// assigns a member immediately instead of queueing the copy.
+    pub(crate) receivers: Option<&'a mut Vec<u64>>,
+    /// Set if the publisher can wait for space in a full queue.
+    pub(crate) blocked_slot: Option<&'a BlockedPublishSlot>,
+    /// Set to defer wake-ups until the end of a batch.
+    pub(crate) wakes: Option<&'a mut WakeList>,
+    /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
+    pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
+    pub(crate) scope: Scope<'a>,
+    /// Whether the message was retained here, so that the other shards must retain it too.
+    pub(crate) is_retained: bool,
+    /// See [`Forward::is_at_most_once`].
+    pub(crate) is_at_most_once: bool,
+    /// The client that published a retained message.
+    pub(crate) publisher: Option<&'a ClientLogin>,
+    /// See [`Forward::order_key`].
+    pub(crate) order_key: Option<u64>,
+    /// Set for a client's QoS 2 message in a cluster with several shards.
+    pub(crate) exchange: Option<&'a Arc<Exchange>>,
+}
+
+/// A subscriber whose queue is more than half full, although it has kept up so far.
+#[derive(Debug)]
+pub(crate) struct BehindSubscriber {
+    pub(crate) session: Arc<Session>,
+    /// Cancelled when publishers may continue.
+    pub(crate) caught_up: CancellationToken,
+}
+
+impl BehindSubscriber {
+    /// How long a subscriber may take to catch up.
+    const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+    /// Waits until the subscriber has caught up. If it takes too long from `start`, it delays
+    /// publishers no more.
+    pub(crate) async fn wait(self, start: Instant) {
+        let caught_up = timeout_at(start + Self::MAX_PAUSE, self.caught_up.cancelled());
+        if caught_up.await.is_err() {
+            self.session.outbound().mark_lagging();
+        }
+    }
+}
+
+/// The listener group has reached its subscription limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TooManySubscriptions;
+
+/// The result of a fan-out.
+#[derive(Debug, Default)]
+pub(crate) struct FanOutResult {
+    /// Number of copies for sessions and shared subscriptions, including dropped ones.
+    pub(crate) matched: usize,
+    /// Copies that a full queue dropped.
+    pub(crate) dropped: usize,
+    /// Some queue is filling up.
+    pub(crate) congested: bool,
+    /// Number of copies that are being persisted.
+    pub(crate) durable: usize,
+    /// Commits when all those copies are persisted.
+    pub(crate) commit: JournalToken,
+    /// The result on other shards, unless a tracker reports it.
+    pub(crate) forwarded: Option<Arc<Forwarded>>,
+    /// The shared subscriptions that another shard has selected, and that have no members here.
+    pub(crate) missed_shares: Vec<Bytes>,
+}
+
+impl Router {
+    pub(crate) fn new(retained: RetainedMessages, shares: ShareSettings) -> Self {
+        Self {
+            trie: ArcSwap::default(),
+            write_lock: Mutex::default(),
+            shares: SharedSubscriptions::new(shares),
+            retained,
+            waiting_sinks: WaitingSinks::default(),
+            remote: None,
+        }
+    }
+
+    /// Makes this the router of one shard of a cluster.
+    pub(crate) fn with_remote(mut self, remote: RemoteGroup) -> Self {
+        self.retained.share_with(Arc::clone(remote.peers()));
+        self.remote = Some(remote);
+        self
+    }
+
+    /// Returns the subscribers on other shards, in a cluster.
+    pub(crate) const fn remote(&self) -> Option<&RemoteGroup> {
+        self.remote.as_ref()
+    }
+
+    /// Reports the load of each shared subscription to the other shards. Returns those whose queue
+    /// should move to one of them.
+    pub(crate) fn measure_shares(&self, now: Instant) -> Vec<Arc<ShareGroup>> {
+        let Some(remote) = &self.remote else {
+            return Vec::new();
+        };
+        let mut groups = self
+            .shares
+            .sweep(|filter| remote.may_have_members(filter), now);
+        groups.retain(|group| {
+            remote.set_local_load(group.filter(), group.measure(now));
+            group.needs_relief(now)
+        });
+        groups
+    }
+
+    /// Returns the route sinks that wait for a subscriber or for queue space.
+    pub(crate) fn waiting_sinks(&self) -> &WaitingSinks {
+        &self.waiting_sinks
+    }
+
+    /// Returns whether any subscription can match a topic that starts with `prefix`, which is
+    /// empty or ends with `/`.
+    pub(crate) fn has_subscribers_below(&self, prefix: &[u8]) -> bool {
+        self.trie.load().matches_below(prefix)
+            || self.shares.trie().matches_below(prefix)
+            || self
+                .remote()
+                .is_some_and(|remote| remote.has_subscribers_below(prefix))
+    }
+
+    /// Returns the retained messages.
+    pub(crate) fn retained(&self) -> &RetainedMessages {
+        &self.retained
+    }
+
+    /// Adds or replaces a subscription, effective immediately. Returns whether it is new.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TooManySubscriptions`] if the group already has `max_total` subscriptions.
+    pub(crate) fn subscribe(
+        &self,
+        filter: &TopicFilter,
+        subscription: Subscription,
+        max_total: usize,
+    ) -> Result<bool, TooManySubscriptions> {
+        if filter.is_shared() {
+            let max_members = max_total.saturating_sub(self.trie.load().len());
+            let joined = self.shares.join(filter, subscription, max_members);
+            if let (Some(remote), Ok(true)) = (&self.remote, joined) {
+                remote.add_local(filter.as_bytes());
+            }
+            self.waiting_sinks.notify();
+            return joined;
+        }
+        let _write_lock = self.write_lock.lock();
+        let mut trie = Trie::clone(&self.trie.load());
+        let full = trie.len() + self.shares.len() >= max_total;
+        let number = subscription.session.number();
+        let old = trie.insert(filter.as_bytes(), number, subscription);
+        if full && old.is_none() {
+            return Err(TooManySubscriptions);
+        }
+        self.trie.store(Arc::new(trie));
+        if let (Some(remote), None) = (&self.remote, &old) {
+            remote.add_local(filter.as_bytes());
+        }
+        self.waiting_sinks.notify();
+        Ok(old.is_none())
+    }
+
+    /// Removes subscriptions of one session, effective immediately.
+    pub(crate) fn unsubscribe<'a>(
+        &self,
+        session: &Session,
+        filters: impl IntoIterator<Item = &'a [u8]>,
+    ) {
+        let mut shared = Vec::new();
+        let _write_lock = self.write_lock.lock();
+        let mut trie = Trie::clone(&self.trie.load());
+        for filter in filters {
+            if filter.starts_with(SHARE_PREFIX) {
+                shared.push(filter);
+            } else if trie.remove(filter, session.number()).is_some()
+                && let Some(remote) = &self.remote
+            {
+                remote.remove_local(filter);
+            }
+        }
+        self.trie.store(Arc::new(trie));
+        for filter in shared {
+            let keeps_queue = self
+                .remote()
+                .is_some_and(|remote| remote.may_have_members(filter));
+            if self.shares.leave(filter, session, keeps_queue)
+                && let Some(remote) = &self.remote
+            {
+                remote.remove_local(filter);
+            }
+        }
+        self.waiting_sinks.notify();
+    }
+
+    /// Moves restored messages from `queues` to their shared subscriptions.
+    pub(crate) fn restore_shared_queues(&self, queues: &mut StoredQueues) {
+        self.shares.restore(queues);
+    }
+
+    /// Like [`restore_shared_queues`](Self::restore_shared_queues), for the shared subscriptions
+    /// that have members on other shards, or new ones here.
+    pub(crate) fn adopt_shared_queues(&self, queues: &mut StoredQueues) {
+        self.shares.adopt_for_members(queues);
+        for filter in self.remote().iter().flat_map(|remote| remote.shares()) {
+            self.shares.adopt(&filter, queues);
+        }
+    }
+
+    /// Returns the shared subscriptions by their key in the store.
+    pub(crate) fn stored_shares(&self) -> HashMap<StoredKey, Arc<ShareGroup>> {
+        self.shares.stored()
+    }
+
+    /// Returns whether a message on this topic would be persisted for any subscriber.
+    pub(crate) fn would_persist(&self, name: &TopicName) -> bool {
+        let (topic, mut would_persist) = (name.as_bytes(), false);
+        let mut check = |subscription: &Subscription| {
+            let session = &subscription.session;
+            would_persist |= subscription.options.max_qos != QoS::AtMostOnce
+                && session.persister().is_durable()
+                && session.may_deliver(subscription.filtered, name);
+        };
+        let trie = self.trie.load();
+        trie.visit(topic, |table| {
+            table
+                .iter()
+                .for_each(|(_, subscription)| check(subscription))
+        });
+        let shares = self.shares.trie();
+        let mut shared = false;
+        shares.visit(topic, |groups| {
+            shared |= groups.iter().any(|(_, group)| group.is_durable());
+        });
+        would_persist || shared
+    }
+
+    /// Returns the number of subscriptions, counting each member of a shared one.
+    pub(crate) fn len(&self) -> usize {
+        self.trie.load().len() + self.shares.len()
+    }
+
+    /// Returns whether there may be more than one subscription. A shared one counts once.
+    pub(crate) fn has_several_subscriptions(&self) -> bool {
+        self.trie.load().len() + self.shares.trie().len() > 1 || self.has_remote_subscribers()
+    }
+
+    /// Returns whether there may be more than one subscription or member of a shared one.
+    pub(crate) fn has_several_subscribers(&self) -> bool {
+        self.len() > 1 || self.has_remote_subscribers()
+    }
+
+    /// Returns whether other shards have subscribers. Their number is unknown.
+    fn has_remote_subscribers(&self) -> bool {
+        self.remote().is_some_and(RemoteGroup::has_subscribers)
+    }
+
+    /// Queues one copy for each matching session and each matching shared subscription. If one of
+    /// a session's matching subscriptions has an identifier, each of them gets its own copy.
+    ///
+    /// `make_message` is called at most once, and only if there is a match.
+    pub(crate) fn publish(
+        &self,
+        topic: &[u8],
+        context: PublishContext<'_>,
+        make_message: impl FnOnce() -> Arc<Message>,
+    ) -> FanOutResult {
+        let trie = self.trie.load();
+        let mut first_table: Option<&CowMap<u64, Subscription>> = None;
+        let mut other_tables: Vec<&CowMap<u64, Subscription>> = Vec::new();
+        trie.visit(topic, |table| match first_table {
+            None => first_table = Some(table),
+            Some(_) => other_tables.push(table),
+        });
+        let mut fan_out = FanOut {
+            message: None,
+            make_message: Some(make_message),
+            context,
+            result: FanOutResult::default(),
+        };
+        let shares = self.shares.trie();
+        if let Some(remote) = &self.remote {
+            if !fan_out.distribute(topic, remote, &shares, first_table.is_some()) {
+                return fan_out.result;
+            }
+        } else if shares.len() > 0 {
+            shares.visit(topic, |groups| {
+                groups
+                    .iter()
+                    .for_each(|(_, group)| fan_out.deliver_shared(group));
+            });
+        }
+        let Some(first_table) = first_table else {
+            return fan_out.result;
+        };
+        if other_tables.is_empty() {
+            for (_, subscription) in first_table.iter() {
+                fan_out.deliver(std::slice::from_ref(&subscription));
+            }
+            return fan_out.result;
+        }
+        let tables = std::iter::once(first_table).chain(other_tables);
+        let mut hits: Vec<(u64, &Subscription)> = tables
+            .flat_map(|table| table.iter().map(|(n, s)| (*n, s)))
+            .collect();
+        hits.sort_unstable_by_key(|(number, _)| *number);
+        let mut group = Vec::new();
+        for session_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
+            group.clear();
+            group.extend(session_hits.iter().map(|(_, subscription)| *subscription));
+            // MQTT also allows one copy with all identifiers, but clients such as Node-RED ignore
+            // it. [MQTT5 3.3.4]
+            let separate = match group.iter().any(|subscription| subscription.id.is_some()) {
+                true => group.len().min(MAX_COPIES_PER_SESSION - 1),
+                false => 0,
+            };
+            let (separate, merged) = group.split_at(separate);
+            separate.chunks(1).for_each(|one| fan_out.deliver(one));
+            fan_out.deliver(merged);
+        }
+        fan_out.result
+    }
+}
+
+/// The state of one fan-out.
+pub(super) struct FanOut<'a, M> {
+    message: Option<Arc<Message>>,
+    make_message: Option<M>,
+    pub(super) context: PublishContext<'a>,
+    pub(super) result: FanOutResult,
+}
+
+impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
+    pub(super) fn message(&mut self) -> Option<&Arc<Message>> {
+        if let Some(make_message) = self.make_message.take() {
+            self.message = Some(make_message());
+        }
+        self.message.as_ref()
+    }
+
+    /// Serves the shared subscriptions and the other shards of a cluster. Returns whether the
+    /// sessions on this shard get the message too.
+    fn distribute(
+        &mut self,
+        topic: &[u8],
+        remote: &RemoteGroup,
+        shares: &Trie<Arc<ShareGroup>>,
+        has_local_sessions: bool,
+    ) -> bool {
+        let mut groups = Vec::new();
+        shares.visit(topic, |matching| {
+            groups.extend(matching.iter().map(|(_, group)| group))
+        });
+        groups.sort_unstable_by_key(|group| group.filter());
+        let scope = self.context.scope;
+        match scope {
+            Scope::All | Scope::Retry => {
+                remote.forward(topic, &mut groups, has_local_sessions, self)
+            }
+            Scope::Local => {}
+            Scope::Forwarded(audience) | Scope::ForwardedRetry(audience) => {
+                groups.retain(|group| audience.includes_share(group.filter()));
+                let missed = audience.assigned_shares().filter(|filter| {
+                    let position = groups.binary_search_by_key(filter, |group| group.filter());
+                    position.is_err()
+                });
+                self.result.missed_shares.extend(missed.cloned());
+            }
+        }
+        groups
+            .into_iter()
+            .for_each(|group| self.deliver_shared(group));
+        match scope {
+            Scope::All | Scope::Local => true,
+            Scope::Retry | Scope::ForwardedRetry(_) => false,
+            Scope::Forwarded(audience) => audience.includes_sessions(),
+        }
+    }
+
+    /// Records that a session received a copy.
+    fn record_receiver(&mut self, number: u64) {
+        if let Some(receivers) = &mut self.context.receivers {
+            receivers.push(number);
+        }
+    }
+
+    /// Offers the message to a shared subscription.
+    fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
+        let Some(message) = self.message().cloned() else {
+            return;
+        };
+        let needs_ack = message.publish().qos != QoS::AtMostOnce;
+        let durable = usize::from(needs_ack && group.is_durable());
+        let (dispatch, commit) = group.dispatch(&message, &self.context);
+        self.result.commit = self.result.commit.max(commit);
+        match dispatch {
+            Dispatch::Assigned(number) => {
+                self.result.matched += 1;
+                self.result.durable += durable;
+                self.record_receiver(number);
+            }
+            Dispatch::Queued => {
+                self.result.matched += 1;
+                self.result.durable += durable;
+                // Make the publisher yield so that the members' drivers can run.
+                self.result.congested = true;
+            }
+            Dispatch::Dropped | Dispatch::TooLarge => {
+                self.result.matched += 1;
+                self.result.dropped += 1;
+            }
+            Dispatch::NoMember => {}
+        }
+    }
+
+    /// Queues one copy for a session, merging the options of its matching subscriptions.
+    fn deliver(&mut self, subscriptions: &[&Subscription]) {
+        let origin = self.context.origin;
+        let is_included =
+            |s: &&&Subscription| !(s.options.no_local && Some(s.session.number()) == origin);
+        let mut matching = subscriptions.iter().filter(is_included);
+        let Some(first) = matching.next() else {
+            return;
+        };
+        let session = &first.session;
+        let Some(message) = self.message().cloned() else {
+            return;
+        };
+        let mut granted = first.options.max_qos;
+        let mut as_published = first.options.retain_as_published;
+        let mut filtered = first.filtered;
+        let mut subscription_ids = SubscriptionIds::default();
+        if let Some(id) = first.id {
+            subscription_ids.push(id);
+        }
+        for other in matching {
+            granted = granted.max(other.options.max_qos);
+            as_published |= other.options.retain_as_published;
+            filtered |= other.filtered;
+            if let Some(id) = other.id
+                && subscription_ids.as_slice().len() < MAX_SUBSCRIPTION_IDS
+            {
+                subscription_ids.push(id);
+            }
+        }
+        if !session.may_deliver(filtered, message.topic()) {
+            return;
+        }
+        let qos = message.publish().qos.min(granted);
+        let retain = message.publish().retain && as_published;
+        let copy = MessageCopy {
+            retain,
+            subscription_ids,
+            ..MessageCopy::new(message, qos)
+        };
+        self.result.matched += 1;
+        let wakes = self.context.wakes.as_deref_mut();
+        let (enqueued, commit) = match self.context.tracker {
+            Some(tracker) if tracker.skips(session.number()) => return,
+            Some(tracker) => session.enqueue_routed(copy, tracker, wakes),
+            None => session.enqueue(copy, self.context.blocked_slot, wakes),
+        };
+        self.result.commit = self.result.commit.max(commit);
+        if matches!(enqueued, EnqueueResult::Dropped | EnqueueResult::EndSession) {
+            self.result.dropped += 1;
+            // Make the publisher yield so that the subscriber's driver can run.
+            self.result.congested = true;
+            return;
+        }
+        let durable = qos != QoS::AtMostOnce && session.persister().is_durable();
+        self.result.durable += usize::from(durable);
+        if enqueued == EnqueueResult::Congested {
+            self.result.congested = true;
+            // A paused client could not acknowledge its own copies.
+            if let Some(behind) = &mut self.context.behind
+                && origin != Some(session.number())
+                && let Some(caught_up) = session.outbound().behind()
+            {
+                let session = Arc::clone(session);
+                behind.push(BehindSubscriber { session, caught_up });
+            }
+        }
+        self.record_receiver(session.number());
+    }
+}
+
+#[cfg(test)]
+pub(crate) fn test_message(topic: &str) -> Arc<Message> {
+    use crate::codec::{Publish, TopicName};
+    let publish = Publish {
+        qos: QoS::AtLeastOnce,
+        topic: TopicName::parse(topic).unwrap(),
+        ..Publish::default()
+    };
+    Arc::new(Message::new(publish, Instant::now()))
+}
+
+#[cfg(test)]
+pub(crate) fn test_router() -> Router {
+    tests::router()
+}
+
+#[cfg(test)]
+mod tests;

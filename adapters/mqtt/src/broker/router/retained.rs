@@ -1,0 +1,483 @@
+//! The retained messages of one listener group. A *listener group* is the listeners with the same
+//! `mqtt.group` and tenant.
+//!
+//! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
+//! the journal see the same order.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Message;
+use crate::broker::auth::ClientLogin;
+use crate::broker::cluster::Peers;
+use crate::broker::quota::Quota;
+use crate::broker::session::{Journal, JournalToken, RetainedChange};
+use crate::codec::{TopicFilter, TopicName};
+use crate::metrics::ListenerMetrics;
+
+/// Maximum number of messages that one [`RetainedMessages::walk`] returns.
+const MAX_BATCH: usize = 100;
+/// Maximum number of topics that one walk examines, which bounds the time under the lock.
+const MAX_SCANNED: usize = 2000;
+/// Number of forwarded deletions that are remembered.
+const MAX_DELETIONS: usize = 4096;
+/// The least number of topics whose latest version a shard of a cluster remembers.
+const MIN_VERSIONS: usize = 16_384;
+
+/// Retained messages of one listener group, by topic.
+#[derive(Debug)]
+pub(crate) struct RetainedMessages {
+    index: Mutex<Index>,
+    quota: Arc<RetainedQuota>,
+    metrics: Arc<ListenerMetrics>,
+    /// Name of the listener group in the journal.
+    group: Arc<str>,
+    journal: Arc<dyn Journal>,
+    /// The other shards of a cluster, which have the same messages.
+    peers: Option<Arc<Peers>>,
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    messages: BTreeMap<TopicName, RetainedEntry>,
+    /// The topics in `messages` that subscribers do not receive.
+    withheld: BTreeSet<TopicName>,
+    /// Whether the store has messages that exceeded the quota on restore and are missing here.
+    has_unloaded: bool,
+    /// Messages with an expiry, earliest first.
+    expiries: BTreeSet<(Instant, TopicName)>,
+    /// Hashes of the topics whose deletion a route has forwarded, oldest first.
+    deletions: VecDeque<u64>,
+    /// The versions of recent changes, including deletions, by the hash of their topic. There are
+    /// two generations, newest first.
+    versions: [HashMap<u64, u64>; 2],
+    hasher: RandomState,
+}
+
+impl Index {
+    /// Returns whether the topic has a later change than `message`. The shards may receive changes
+    /// in different orders.
+    fn is_outdated(&self, message: &Message) -> bool {
+        let hash = self.hasher.hash_one(message.topic().as_bytes());
+        let recent = self
+            .versions
+            .iter()
+            .find_map(|versions| versions.get(&hash));
+        let stored = self.messages.get(message.topic());
+        let stored = stored.map(|entry| entry.message.version());
+        recent.copied().max(stored) > Some(message.version())
+    }
+
+    fn record_version(&mut self, message: &Message) {
+        let hash = self.hasher.hash_one(message.topic().as_bytes());
+        let [newer, older] = &mut self.versions;
+        newer.insert(hash, message.version());
+        if newer.len() >= MIN_VERSIONS {
+            *older = std::mem::take(newer);
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct RetainedEntry {
+    message: Arc<Message>,
+    /// `None` unless a client published the message.
+    publisher: Option<ClientLogin>,
+}
+
+impl RetainedEntry {
+    /// Returns the size that counts against the quota. The claims of a token can be large.
+    fn cost(&self) -> usize {
+        let publishers = self.publisher.iter();
+        let claims = publishers.flat_map(|publisher| publisher.identity.claims());
+        let claims = claims.map(|(name, value)| name.len() + value.len());
+        self.message.cost() + claims.sum::<usize>()
+    }
+}
+
+/// The retained message quota is exceeded (0x97).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RetainedQuotaExceeded;
+
+/// The position of a replay among the retained messages.
+#[derive(Debug, Clone)]
+pub(crate) struct Cursor {
+    /// The literal prefix of the filter.
+    prefix: TopicName,
+    /// The last topic examined.
+    after: Option<TopicName>,
+}
+
+/// The reason why a [`RetainedMessages::walk`] stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WalkStatus {
+    /// A batch limit was reached.
+    More,
+    /// The consumer accepted no more messages.
+    Full,
+    /// No matching messages are left.
+    End,
+}
+
+impl RetainedMessages {
+    /// Creates an empty set of retained messages.
+    pub(crate) fn new(
+        quota: Arc<RetainedQuota>,
+        metrics: Arc<ListenerMetrics>,
+        group: Arc<str>,
+        journal: Arc<dyn Journal>,
+    ) -> Self {
+        Self {
+            index: Mutex::default(),
+            quota,
+            metrics,
+            group,
+            journal,
+            peers: None,
+        }
+    }
+
+    /// Gives each change a version, so that all shards keep the same one of concurrent changes.
+    pub(super) fn share_with(&mut self, peers: Arc<Peers>) {
+        self.peers = Some(peers);
+    }
+
+    /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
+    /// their number. `is_revoked` runs without the lock.
+    ///
+    /// A withheld message stays stored until its space is needed, so that a mistake in the
+    /// configuration loses no data.
+    pub(crate) fn withhold(
+        &self,
+        mut is_revoked: impl FnMut(&ClientLogin, &TopicName) -> bool,
+    ) -> usize {
+        let mut entries = Vec::from_iter(self.index.lock().messages.values().cloned());
+        entries.retain(|RetainedEntry { message, publisher }| {
+            let publisher = publisher.as_ref();
+            publisher.is_some_and(|publisher| is_revoked(publisher, message.topic()))
+        });
+        let mut index = self.index.lock();
+        let messages = entries.iter().map(|entry| &entry.message);
+        let unchanged = messages.filter(|message| {
+            let current = index.messages.get(message.topic());
+            current.is_some_and(|current| Arc::ptr_eq(&current.message, message))
+        });
+        index.withheld = unchanged.map(|message| message.topic().clone()).collect();
+        index.withheld.len()
+    }
+
+    /// Inserts a message from the store. Returns `false` if it exceeds the quota.
+    pub(crate) fn restore(&self, message: &Arc<Message>, publisher: Option<ClientLogin>) -> bool {
+        let mut index = self.index.lock();
+        let entry = RetainedEntry {
+            message: Arc::clone(message),
+            publisher,
+        };
+        if let Some(peers) = &self.peers {
+            peers.observe(message.version());
+        }
+        let restored = self.replace(
+            &mut index,
+            message.topic(),
+            Some(entry),
+            self.peers.is_some(),
+        );
+        index.has_unloaded |= restored.is_err();
+        restored.is_ok()
+    }
+
+    /// Sets the retained message of a topic, or removes it if the payload is empty. The token
+    /// commits when the change is persisted. [MQTT-3.3.1-5]
+    ///
+    /// # Errors
+    ///
+    /// On [`RetainedQuotaExceeded`], the message is not retained and must not be delivered.
+    pub(crate) fn set(
+        &self,
+        message: &Arc<Message>,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        self.set_with_publisher(message, None, now)
+    }
+
+    /// Like [`set`](Self::set), but stores the publisher so that the message can be authorized
+    /// again after a reload or restart.
+    pub(crate) fn set_with_publisher(
+        &self,
+        message: &Arc<Message>,
+        publisher: Option<&ClientLogin>,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        let mut index = self.index.lock();
+        self.expire(&mut index, now);
+        // Only the publisher's shard applies the quota, or the shards could keep different messages.
+        let is_replica = message.version() != 0;
+        if let Some(peers) = &self.peers {
+            if !is_replica {
+                message.set_version(peers.next_version());
+            }
+            if index.is_outdated(message) {
+                return Ok(JournalToken::COMMITTED);
+            }
+        }
+        let new = (!message.publish().payload.is_empty()).then_some(message);
+        let entry = new.map(|message| RetainedEntry {
+            message: Arc::clone(message),
+            publisher: publisher.cloned(),
+        });
+        let replaces = loop {
+            match self.replace(&mut index, message.topic(), entry.clone(), is_replica) {
+                Ok(replaces) => break replaces,
+                Err(exceeded) => {
+                    let withheld = index.withheld.first().cloned().ok_or(exceeded)?;
+                    self.remove(&mut index, &withheld);
+                }
+            }
+        };
+        if self.peers.is_some() {
+            index.record_version(message);
+        }
+        Ok(self.persist(
+            message.topic(),
+            new,
+            publisher,
+            replaces || index.has_unloaded,
+        ))
+    }
+
+    /// Records that a client deleted a message, and that a route forwards the deletion.
+    pub(crate) fn record_forwarded_deletion(&self, topic: &TopicName) {
+        let mut index = self.index.lock();
+        if index.deletions.len() == MAX_DELETIONS {
+            index.deletions.pop_front();
+        }
+        let hash = index.hasher.hash_one(topic.as_bytes());
+        index.deletions.push_back(hash);
+    }
+
+    /// Returns whether `topic` must not get a resent value: it has a message for which `is_current`
+    /// is true, or its deletion may still be on the way to the sender.
+    pub(crate) fn is_up_to_date(
+        &self,
+        topic: &TopicName,
+        now: Instant,
+        is_current: impl FnOnce(&Message) -> bool,
+    ) -> bool {
+        let mut index = self.index.lock();
+        self.expire(&mut index, now);
+        let hash = index.hasher.hash_one(topic.as_bytes());
+        match index.messages.get(topic) {
+            Some(entry) => !index.withheld.contains(topic) && is_current(&entry.message),
+            None => index.deletions.contains(&hash),
+        }
+    }
+
+    /// Writes a change to the journal. `$SYS` topics are skipped, because they describe the
+    /// running process and its connections.
+    fn persist(
+        &self,
+        topic: &TopicName,
+        new: Option<&Arc<Message>>,
+        publisher: Option<&ClientLogin>,
+        replaces: bool,
+    ) -> JournalToken {
+        if topic.as_bytes().starts_with(b"$SYS/") {
+            return JournalToken::COMMITTED;
+        }
+        self.journal.save_retained(&RetainedChange {
+            group: &self.group,
+            topic,
+            message: new.map(|message| &**message),
+            publisher,
+            replaces,
+        })
+    }
+
+    /// Passes the messages that match `filter` and their publishers to `consume`, in topic order
+    /// and starting at `cursor`.
+    ///
+    /// `consume` returns `false` if it has no space. It runs under the lock, so a retained message
+    /// is never queued behind a newer one on the same topic.
+    pub(crate) fn walk(
+        &self,
+        filter: &TopicFilter,
+        cursor: &mut Cursor,
+        now: Instant,
+        mut consume: impl FnMut(&Arc<Message>, Option<&ClientLogin>) -> bool,
+    ) -> WalkStatus {
+        let mut index = self.index.lock();
+        self.expire(&mut index, now);
+        let from = match &cursor.after {
+            Some(topic) => Bound::Excluded(topic),
+            None => Bound::Included(&cursor.prefix),
+        };
+        let prefix = cursor.prefix.as_bytes();
+        let (mut consumed, mut last, mut status) = (0, None, WalkStatus::End);
+        let topics = index
+            .messages
+            .range::<TopicName, _>((from, Bound::Unbounded));
+        for (scanned, (topic, entry)) in topics.enumerate() {
+            if !topic.as_bytes().starts_with(prefix) {
+                break;
+            }
+            if scanned == MAX_SCANNED || consumed == MAX_BATCH {
+                status = WalkStatus::More;
+                break;
+            }
+            if filter.matches(topic) && !index.withheld.contains(topic) {
+                if !consume(&entry.message, entry.publisher.as_ref()) {
+                    status = WalkStatus::Full;
+                    break;
+                }
+                consumed += 1;
+            }
+            last = Some(topic);
+        }
+        let last = last.cloned();
+        if last.is_some() {
+            cursor.after = last;
+        }
+        status
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.index.lock().messages.len()
+    }
+
+    fn expire(&self, index: &mut Index, now: Instant) {
+        while let Some((_, topic)) = index.expiries.first().filter(|(at, _)| *at <= now) {
+            let topic = topic.clone();
+            self.remove(index, &topic);
+            self.metrics.retained_expired.add(1);
+        }
+    }
+
+    fn remove(&self, index: &mut Index, topic: &TopicName) {
+        // A removal cannot fail, and it also removes the `expiries` entry.
+        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None, false);
+        self.persist(topic, None, None, true);
+    }
+
+    /// Updates the index, quota and metrics. Returns whether the topic had a message.
+    fn replace(
+        &self,
+        index: &mut Index,
+        topic: &TopicName,
+        entry: Option<RetainedEntry>,
+        may_exceed_quota: bool,
+    ) -> Result<bool, RetainedQuotaExceeded> {
+        let old = index.messages.get(topic).map(RetainedEntry::cost);
+        self.quota.resize(
+            old,
+            entry.as_ref().map(RetainedEntry::cost),
+            may_exceed_quota,
+        )?;
+        index.withheld.remove(topic);
+        let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
+        let old = match entry {
+            Some(entry) => index.messages.insert(topic.clone(), entry),
+            None => index.messages.remove(topic),
+        };
+        let old = old.map(|entry| entry.message);
+        if let Some(at) = old.as_ref().and_then(|message| message.expires_at()) {
+            index.expiries.remove(&(at, topic.clone()));
+        }
+        if let Some(at) = new.as_ref().and_then(|message| message.expires_at()) {
+            index.expiries.insert((at, topic.clone()));
+        }
+        let metrics = &self.metrics;
+        let replaces = old.is_some();
+        if let Some(message) = old {
+            metrics.retained_messages.sub(1);
+            metrics.retained_bytes.sub(message.cost() as u64);
+        }
+        if let Some(message) = new {
+            metrics.retained_messages.add(1);
+            metrics.retained_bytes.add(message.cost() as u64);
+        }
+        Ok(replaces)
+    }
+}
+
+impl Cursor {
+    /// Creates a cursor before the first topic that `filter` matches.
+    pub(crate) fn new(filter: &TopicFilter) -> Self {
+        let pattern = std::str::from_utf8(filter.pattern()).unwrap_or_default();
+        let literal = match pattern.find(['+', '#']) {
+            None => pattern,
+            // `a/#` also matches `a`.
+            Some(at) => {
+                let literal = &pattern[..at];
+                let is_multi_level = pattern[at..].starts_with('#');
+                literal
+                    .strip_suffix('/')
+                    .filter(|_| is_multi_level)
+                    .unwrap_or(literal)
+            }
+        };
+        Self {
+            prefix: TopicName::parse(literal).unwrap_or_default(),
+            after: None,
+        }
+    }
+}
+
+/// One tenant's limits on retained messages, shared by its listener groups.
+#[derive(Debug)]
+pub(crate) struct RetainedQuota {
+    pub(crate) messages: Arc<Quota>,
+    pub(crate) bytes: Arc<Quota>,
+    /// The tenant's `store_bytes`.
+    pub(crate) max_stored: usize,
+}
+
+impl RetainedQuota {
+    #[cfg(test)]
+    pub(crate) fn new(max_messages: usize, max_bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            messages: Quota::with_limit(max_messages),
+            bytes: Quota::with_limit(max_bytes),
+            max_stored: usize::MAX,
+        })
+    }
+
+    /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
+    /// grow.
+    fn resize(
+        &self,
+        old: Option<usize>,
+        new: Option<usize>,
+        may_exceed: bool,
+    ) -> Result<(), RetainedQuotaExceeded> {
+        let added = usize::from(old.is_none() && new.is_some());
+        let removed = usize::from(old.is_some() && new.is_none());
+        let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
+        if may_exceed {
+            self.messages.add(added);
+        } else if !self.messages.try_add(added) {
+            return Err(RetainedQuotaExceeded);
+        }
+        let growth = new_bytes.saturating_sub(old_bytes);
+        let limit = self.bytes.limit().min(self.max_stored);
+        if growth > 0
+            && !self
+                .bytes
+                .add_if(growth, |used| may_exceed || used + growth <= limit)
+        {
+            self.messages.sub(added);
+            return Err(RetainedQuotaExceeded);
+        }
+        self.messages.sub(removed);
+        self.bytes.sub(old_bytes.saturating_sub(new_bytes));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+//! Tests of retained message limits, ordering and expiry.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+use crate::codec::Publish;
+
+fn retained_messages(
+    max_messages: usize,
+    max_bytes: usize,
+) -> (RetainedMessages, Arc<ListenerMetrics>) {
+    let metrics = Arc::new(ListenerMetrics::default());
+    let quota = RetainedQuota::new(max_messages, max_bytes);
+    let journal = Arc::new(crate::broker::session::NoopJournal);
+    let retained = RetainedMessages::new(quota, Arc::clone(&metrics), "g".into(), journal);
+    (retained, metrics)
+}
+
+fn message(topic: &str, payload: &[u8], expiry_secs: Option<u32>, now: Instant) -> Arc<Message> {
+    let mut publish = Publish {
+        retain: true,
+        topic: TopicName::parse(topic).unwrap(),
+        payload: Bytes::copy_from_slice(payload),
+        ..Publish::default()
+    };
+    publish.properties.message.message_expiry_secs = expiry_secs;
+    Arc::new(Message::new(publish, now))
+}
+
+/// Returns the topics that match `filter`, walking `batch` messages at a time.
+fn matching_topics(
+    retained: &RetainedMessages,
+    filter: &str,
+    now: Instant,
+    batch: usize,
+) -> Vec<String> {
+    let filter = TopicFilter::parse(filter).unwrap();
+    let mut cursor = Cursor::new(&filter);
+    let mut found = Vec::new();
+    loop {
+        let mut remaining = batch;
+        let status = retained.walk(&filter, &mut cursor, now, |message, _| {
+            let taken = remaining > 0;
+            if taken {
+                remaining -= 1;
+                found.push(message.topic().as_str().to_owned());
+            }
+            taken
+        });
+        if status == WalkStatus::End {
+            return found;
+        }
+    }
+}
+
+#[test]
+fn repeated_updates_of_one_topic_use_constant_memory() {
+    let (retained, metrics) = retained_messages(1, 1000);
+    let now = Instant::now();
+    for at in 0..200_000u32 {
+        let update = message("state", &at.to_be_bytes(), Some(3600), now);
+        retained.set(&update, now).unwrap();
+    }
+    assert_eq!((retained.len(), metrics.retained_messages.get()), (1, 1));
+    assert_eq!(metrics.retained_bytes.get(), 73);
+    assert_eq!(retained.index.lock().expiries.len(), 1);
+}
+
+#[test]
+fn quota_rejects_growth_but_allows_replacement() {
+    let (retained, metrics) = retained_messages(2, 400);
+    let now = Instant::now();
+    let set = |topic, bytes: usize| retained.set(&message(topic, &vec![7; bytes], None, now), now);
+    assert_eq!(set("a", 100), Ok(JournalToken::COMMITTED));
+    assert_eq!(set("b", 100), Ok(JournalToken::COMMITTED));
+    assert_eq!(set("c", 1), Err(RetainedQuotaExceeded));
+    assert_eq!(set("a", 100), Ok(JournalToken::COMMITTED));
+    assert_eq!(set("a", 200), Err(RetainedQuotaExceeded));
+    assert_eq!(matching_topics(&retained, "#", now, 9), ["a", "b"]);
+    assert_eq!(
+        set("a", 0),
+        Ok(JournalToken::COMMITTED),
+        "an empty payload removes the message"
+    );
+    assert_eq!(set("c", 1), Ok(JournalToken::COMMITTED));
+    assert_eq!(metrics.retained_messages.get(), 2);
+}
+
+#[test]
+fn expired_message_frees_its_quota() {
+    let (retained, metrics) = retained_messages(1, 1000);
+    let now = Instant::now();
+    let short = message("short", b"1", Some(5), now);
+    retained.set(&short, now).unwrap();
+    let later = now + Duration::from_secs(5);
+    assert_eq!(matching_topics(&retained, "#", now, 9), ["short"]);
+    let other = message("other", b"1", None, now);
+    assert_eq!(retained.set(&other, now), Err(RetainedQuotaExceeded));
+    assert_eq!(retained.set(&other, later), Ok(JournalToken::COMMITTED));
+    assert_eq!(matching_topics(&retained, "#", later, 9), ["other"]);
+    assert_eq!(metrics.retained_expired.get(), 1);
+}
+
+fn topic() -> impl Strategy<Value = String> {
+    let level = prop_oneof![Just(""), Just("a"), Just("b"), Just("a-"), Just("$x")];
+    proptest::collection::vec(level, 1..4).prop_map(|levels| levels.join("/"))
+}
+
+proptest! {
+    #[test]
+    fn interrupted_walk_returns_every_match_once_in_order(
+        topics in proptest::collection::btree_set(topic(), 0..40),
+        filter in prop_oneof![
+            topic(), topic().prop_map(|t| format!("{t}/#")), topic().prop_map(|t| format!("+/{t}")),
+            topic().prop_map(|t| format!("{t}/+")), Just("#".to_owned()), Just("+/#".to_owned()),
+        ],
+        batch in 1usize..5,
+    ) {
+        prop_assume!(!filter.is_empty());
+        let (retained, _) = retained_messages(100, 1 << 20);
+        let now = Instant::now();
+        let topics: Vec<_> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
+        for topic in &topics {
+            retained.set(&message(topic, b"1", None, now), now).unwrap();
+        }
+        let matcher = TopicFilter::parse(&filter).unwrap();
+        let expected: Vec<_> = topics
+            .into_iter()
+            .filter(|topic| matcher.matches(&TopicName::parse(topic).unwrap()))
+            .collect();
+        prop_assert_eq!(matching_topics(&retained, &filter, now, batch), expected);
+    }
+}
+
+#[test]
+fn refused_message_does_not_outdate_that_of_another_shard() {
+    let ((mut retained, _), now) = (retained_messages(1, 1 << 20), Instant::now());
+    retained.share_with(Arc::new(Peers::new(0, 2)));
+    retained.set(&message("a", b"1", None, now), now).unwrap();
+    retained
+        .set(&message("b", b"2", None, now), now)
+        .unwrap_err();
+    let earlier = message("b", b"1", None, now);
+    earlier.set_version(1);
+    retained.set(&earlier, now).unwrap();
+    assert_eq!(matching_topics(&retained, "#", now, 10), ["a", "b"]);
+}

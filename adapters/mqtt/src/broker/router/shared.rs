@@ -1,0 +1,297 @@
+//! Shared subscriptions, which deliver each message to one member of a group.
+//!
+//! A publish locks only the groups that it matches. A message is either in one member's queue or in
+//! the group's queue, where it waits until a member has space in its send window. Messages that a
+//! member leaves unacknowledged return to the front of the group's queue.
+
+mod group;
+mod member;
+mod queue;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) use group::{Dispatch, ShareGroup, ShareState};
+use queue::ShareQueue;
+
+use super::trie::Trie;
+use super::{Message, Subscription, TooManySubscriptions};
+use crate::broker::session::{ContentRef, Journal, MemoryBudget, MessageCopy, Session};
+use crate::broker::store::keys::{QueueId, StoredKey};
+use crate::codec::TopicFilter;
+use crate::config::{QueueLimits, Reassign, ShareStrategy};
+use crate::metrics::ListenerMetrics;
+
+/// How long a queue in a cluster waits for members that were disconnected because a shard moved.
+pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The settings common to all shared subscriptions of a listener group.
+#[derive(Debug, Clone)]
+pub(crate) struct ShareSettings {
+    pub(crate) strategy: ShareStrategy,
+    pub(crate) reassign: Reassign,
+    /// Limits of each group's queue.
+    pub(crate) queue: QueueLimits,
+    pub(crate) metrics: Arc<ListenerMetrics>,
+    pub(crate) budget: Arc<MemoryBudget>,
+    /// Name of the listener group in the journal.
+    pub(crate) group: Arc<str>,
+    pub(crate) journal: Arc<dyn Journal>,
+    /// Whether this is one of several shards. Its queues are then always stored, because members on
+    /// other shards outlast it.
+    pub(crate) is_sharded: bool,
+}
+
+/// Queues from the store that belong to no shared subscription yet, with their sequence numbers.
+#[derive(Debug, Default)]
+pub(crate) struct StoredQueues(HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
+
+impl StoredQueues {
+    /// Keeps new queues from using the sequence numbers of `queues`.
+    pub(crate) fn new(queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) -> Self {
+        (queues.values().flatten()).for_each(|(seq, _)| queue::reserve_seq(*seq));
+        Self(queues)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Deletes the queues from the store.
+    pub(crate) fn delete(self, journal: &dyn Journal) {
+        for (key, queue) in self.0 {
+            for (seq, message) in queue {
+                journal.delete_copy((QueueId::Shared(key), seq), ContentRef::Message(message));
+            }
+        }
+    }
+}
+
+/// The shared subscriptions of one listener group.
+#[derive(Debug)]
+pub(super) struct SharedSubscriptions {
+    /// Groups by pattern, for publishing.
+    trie: ArcSwap<Trie<Arc<ShareGroup>>>,
+    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing. In a cluster, a
+    /// group without members stays here until its queue has moved to another shard.
+    groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
+    members: AtomicUsize,
+    settings: ShareSettings,
+}
+
+impl SharedSubscriptions {
+    pub(super) fn new(settings: ShareSettings) -> Self {
+        Self {
+            trie: ArcSwap::default(),
+            groups: Mutex::default(),
+            members: AtomicUsize::new(0),
+            settings,
+        }
+    }
+
+    /// Returns the total number of members.
+    pub(super) fn len(&self) -> usize {
+        self.members.load(Ordering::Relaxed)
+    }
+
+    /// Returns a snapshot of the trie.
+    pub(super) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
+        self.trie.load()
+    }
+
+    /// Moves restored messages from `queues` to their groups.
+    pub(super) fn restore(&self, queues: &mut StoredQueues) {
+        let groups = self.groups.lock();
+        for group in groups.values() {
+            if let Some(queue) = queues.0.remove(&group.store_key()) {
+                group.restore(queue);
+            }
+        }
+    }
+
+    /// Takes the queue of `filter` from `queues`, even if the group has no members on this shard.
+    pub(super) fn adopt(&self, filter: &TopicFilter, queues: &mut StoredQueues) {
+        let key = StoredKey::shared(&self.settings.group, filter.as_bytes());
+        if let Some(queue) = queues.0.remove(&key) {
+            let mut groups = self.groups.lock();
+            let group = groups.entry(filter.as_bytes().into());
+            group
+                .or_insert_with(|| Arc::new(ShareGroup::new(filter, &self.settings)))
+                .adopt(queue);
+        }
+    }
+
+    /// Takes the queues of the groups that have got members since the start.
+    pub(super) fn adopt_for_members(&self, queues: &mut StoredQueues) {
+        let groups = self.groups.lock();
+        for group in groups.values() {
+            if let Some(queue) = queues.0.remove(&group.store_key()) {
+                group.adopt(queue);
+            }
+        }
+    }
+
+    /// Returns the groups by their key in the store.
+    pub(super) fn stored(&self) -> HashMap<StoredKey, Arc<ShareGroup>> {
+        let groups = self.groups.lock();
+        let groups = groups.values();
+        groups
+            .map(|group| (group.store_key(), Arc::clone(group)))
+            .collect()
+    }
+
+    /// Adds the session to a group or updates its options. Returns whether it is a new member.
+    pub(super) fn join(
+        &self,
+        filter: &TopicFilter,
+        subscription: Subscription,
+        max_members: usize,
+    ) -> Result<bool, TooManySubscriptions> {
+        let session = Arc::clone(&subscription.session);
+        let mut groups = self.groups.lock();
+        let existing = groups.get(filter.as_bytes());
+        if let Some(group) = existing
+            && group.replace(&subscription)
+        {
+            return Ok(false);
+        }
+        if self.len() >= max_members {
+            return Err(TooManySubscriptions);
+        }
+        self.members.fetch_add(1, Ordering::Relaxed);
+        let group = existing.cloned().unwrap_or_else(|| {
+            let group = Arc::new(ShareGroup::new(filter, &self.settings));
+            groups.insert(filter.as_bytes().into(), Arc::clone(&group));
+            group
+        });
+        if group.join(subscription) == 1 {
+            let mut trie = Trie::clone(&self.trie.load());
+            trie.insert(filter.pattern(), group.number(), Arc::clone(&group));
+            self.trie.store(Arc::new(trie));
+        }
+        drop(groups);
+        session.shares().add(group);
+        Ok(true)
+    }
+
+    /// Removes the session from a group, and returns whether it was a member. Removing the last
+    /// member drops the group and its queue, unless `keeps_queue` is set.
+    pub(super) fn leave(&self, filter: &[u8], session: &Session, keeps_queue: bool) -> bool {
+        let mut groups = self.groups.lock();
+        let Some(group) = groups.get(filter).cloned() else {
+            return false;
+        };
+        let Some(remaining) = group.leave(session.number(), keeps_queue) else {
+            return false;
+        };
+        self.members.fetch_sub(1, Ordering::Relaxed);
+        if remaining == 0 {
+            if !keeps_queue {
+                groups.remove(filter);
+            }
+            let mut trie = Trie::clone(&self.trie.load());
+            trie.remove(group.pattern(), group.number());
+            self.trie.store(Arc::new(trie));
+        }
+        drop(groups);
+        session.shares().remove(&group);
+        true
+    }
+
+    /// Drops the groups without members that have no messages left, or that have had no members on
+    /// other shards either for [`CLAIM_TIMEOUT`]. Returns the others.
+    pub(super) fn sweep(
+        &self,
+        has_remote_members: impl Fn(&[u8]) -> bool,
+        now: Instant,
+    ) -> Vec<Arc<ShareGroup>> {
+        let mut groups = self.groups.lock();
+        groups.retain(|filter, group| {
+            // Each of the group's messages has a reference to it.
+            let has_messages = Arc::strong_count(group) > 1;
+            let is_claimable = group.is_claimable(has_remote_members(filter), now);
+            (has_messages && is_claimable) || !group.discard_if_abandoned()
+        });
+        groups.values().cloned().collect()
+    }
+}
+
+impl Drop for SharedSubscriptions {
+    fn drop(&mut self) {
+        // In a cluster, the process outlives the shard.
+        self.groups
+            .get_mut()
+            .values()
+            .for_each(|group| group.unload());
+    }
+}
+
+/// Returns copies to their shared subscriptions, preserving their order.
+pub(crate) fn return_to_groups(copies: Vec<MessageCopy>) {
+    let mut groups: Vec<(Arc<ShareGroup>, Vec<MessageCopy>)> = Vec::new();
+    for copy in copies {
+        let Some(group) = copy.share.clone() else {
+            continue;
+        };
+        match groups
+            .iter_mut()
+            .find(|(existing, _)| Arc::ptr_eq(existing, &group))
+        {
+            Some((_, copies)) => copies.push(copy),
+            None => groups.push((group, vec![copy])),
+        }
+    }
+    for (group, copies) in groups {
+        group.requeue(copies);
+    }
+}
+
+/// The shared subscriptions of one session.
+#[derive(Debug, Default)]
+pub(crate) struct Memberships {
+    has_groups: AtomicBool,
+    groups: Mutex<Vec<Arc<ShareGroup>>>,
+}
+
+impl Memberships {
+    /// Moves queued messages from the groups to the session, up to its send window. Returns `true`
+    /// if the memory budget stopped it, so that the caller should retry soon.
+    pub(crate) fn pull(&self, session: &Session) -> bool {
+        if !self.has_groups.load(Ordering::Relaxed) {
+            return false;
+        }
+        let groups = self.groups.lock();
+        let mut starved = false;
+        for group in &*groups {
+            starved |= group.pull(session);
+        }
+        starved
+    }
+
+    /// Stops routes from waiting for those groups that have no responsive member.
+    pub(crate) fn release_routes(&self) {
+        let groups = self.groups.lock();
+        groups.iter().for_each(|group| group.release_routes());
+    }
+
+    fn add(&self, group: Arc<ShareGroup>) {
+        let mut groups = self.groups.lock();
+        groups.push(group);
+        self.has_groups.store(true, Ordering::Relaxed);
+    }
+
+    fn remove(&self, group: &Arc<ShareGroup>) {
+        let mut groups = self.groups.lock();
+        groups.retain(|existing| !Arc::ptr_eq(existing, group));
+        self.has_groups.store(!groups.is_empty(), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests;

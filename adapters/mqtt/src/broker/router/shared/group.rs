@@ -1,0 +1,479 @@
+//! Member selection and dispatch for one shared subscription.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::member::{Readiness, is_connected, is_too_large, offer};
+use super::{ShareQueue, ShareSettings};
+use crate::broker::router::{
+    DeliveryTicket, FanOutTracker, Message, PublishContext, QueueOutcome, Recipient, Subscription,
+};
+use crate::broker::session::{JournalToken, MessageCopy, Persister, Session};
+use crate::broker::store::keys::{QueueId, StoredKey};
+use crate::codec::{QoS, TopicFilter};
+use crate::config::{Reassign, ShareStrategy};
+use crate::metrics::ListenerMetrics;
+
+/// Maximum number of members that the least-in-flight strategy compares per message.
+const MAX_COMPARED: usize = 8;
+/// Maximum number of ineligible messages that a member skips in the queue.
+const MAX_SKIPPED: usize = 64;
+
+/// One shared subscription: its members and its queue.
+#[derive(Debug)]
+pub(crate) struct ShareGroup {
+    /// Unique number, used as the key in the trie.
+    number: u64,
+    filter: Bytes,
+    /// The filter without its `$share/{name}/` prefix.
+    pattern: Box<[u8]>,
+    pub(crate) strategy: ShareStrategy,
+    reassign: Reassign,
+    hasher: RandomState,
+    metrics: Arc<ListenerMetrics>,
+    /// Key of the group's rows in the store.
+    store_key: StoredKey,
+    /// See [`ShareSettings::is_sharded`].
+    is_sharded: bool,
+    pub(crate) state: Mutex<ShareState>,
+    /// Whether the queue is non-empty. Lets members skip the lock.
+    has_queued: AtomicBool,
+    /// The last measured `ShareLoad`, as twice the connected members plus one for a backlog.
+    pub(crate) load: AtomicU64,
+}
+
+#[derive(Debug)]
+pub(crate) struct ShareState {
+    pub(crate) members: Vec<Subscription>,
+    /// Index of the next member in round-robin order.
+    next: usize,
+    pub(crate) queue: ShareQueue,
+    /// Whether a route waits for space because the full queue rejected its message.
+    is_route_waiting: bool,
+    /// Whether the queue outlasts the last member, because other shards have members.
+    pub(crate) keeps_queue: bool,
+    /// The time at which the last member on any shard was found to be gone.
+    pub(crate) unclaimed_since: Option<Instant>,
+}
+
+/// The result of offering a message to a shared subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dispatch {
+    /// Assigned to the session with this number.
+    Assigned(u64),
+    /// Queued until a member has space.
+    Queued,
+    /// Dropped because of a limit.
+    Dropped,
+    /// It exceeds the Maximum Packet Size of every connected member.
+    TooLarge,
+    /// No member is available.
+    NoMember,
+}
+
+impl ShareGroup {
+    pub(super) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+        let store_key = StoredKey::shared(&settings.group, filter.as_bytes());
+        let persister = Persister::new(
+            Arc::clone(&settings.journal),
+            Some(QueueId::Shared(store_key)),
+        );
+        Self {
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            filter: Bytes::copy_from_slice(filter.as_bytes()),
+            pattern: filter.pattern().into(),
+            strategy: settings.strategy,
+            reassign: settings.reassign,
+            hasher: RandomState::new(),
+            metrics: Arc::clone(&settings.metrics),
+            state: Mutex::new(ShareState {
+                members: Vec::new(),
+                next: 0,
+                queue: ShareQueue::new(settings, persister),
+                is_route_waiting: false,
+                keeps_queue: false,
+                unclaimed_since: None,
+            }),
+            store_key,
+            is_sharded: settings.is_sharded,
+            has_queued: AtomicBool::new(false),
+            load: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) const fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the whole filter, with its `$share/{name}/` prefix.
+    pub(crate) const fn filter(&self) -> &Bytes {
+        &self.filter
+    }
+
+    pub(super) const fn pattern(&self) -> &[u8] {
+        &self.pattern
+    }
+
+    /// Returns the key of the group's rows in the store.
+    pub(crate) const fn store_key(&self) -> StoredKey {
+        self.store_key
+    }
+
+    /// Returns whether the group's queue is persisted.
+    pub(in crate::broker::router) fn is_durable(&self) -> bool {
+        self.is_sharded || has_durable_member(&self.state.lock())
+    }
+
+    /// Appends messages from the store to the queue.
+    pub(super) fn restore(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
+        let mut state = self.state.lock();
+        for (seq, message) in messages {
+            state.queue.restore(self.stored_copy(seq, message));
+        }
+        self.update_has_queued(&state);
+    }
+
+    pub(crate) fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
+        let qos = message.publish().qos;
+        MessageCopy {
+            share: Some(Arc::clone(self)),
+            queue_id: Some(QueueId::Shared(self.store_key)),
+            stored_seq: seq,
+            seq,
+            ..MessageCopy::new(message, qos)
+        }
+    }
+
+    /// Updates a member's subscription. Returns `false` if the session is not a member.
+    pub(super) fn replace(&self, subscription: &Subscription) -> bool {
+        let mut state = self.state.lock();
+        let number = subscription.session.number();
+        let mut members = state.members.iter_mut();
+        let existing = members.find(|member| member.session.number() == number);
+        existing
+            .map(|member| member.clone_from(subscription))
+            .is_some()
+    }
+
+    /// Adds a member and returns their number.
+    pub(super) fn join(&self, subscription: Subscription) -> usize {
+        let mut state = self.state.lock();
+        state.members.push(subscription);
+        self.load.fetch_add(2, Ordering::Relaxed);
+        state.members.len()
+    }
+
+    /// Removes a member and returns how many remain, or `None` if the session was not a member.
+    pub(super) fn leave(&self, number: u64, keeps_queue: bool) -> Option<usize> {
+        let mut state = self.state.lock();
+        let index = state
+            .members
+            .iter()
+            .position(|member| member.session.number() == number)?;
+        state.members.remove(index);
+        if index < state.next {
+            state.next -= 1;
+        }
+        state.keeps_queue = keeps_queue;
+        if state.members.is_empty() && !keeps_queue {
+            state.queue.discard_all();
+        }
+        if !state.has_responsive_member() {
+            state.queue.mark_overdue();
+        }
+        self.update_has_queued(&state);
+        Some(state.members.len())
+    }
+
+    /// Assigns a message to a member, or queues it until one has space.
+    pub(in crate::broker::router) fn dispatch(
+        self: &Arc<Self>,
+        message: &Arc<Message>,
+        context: &PublishContext<'_>,
+    ) -> (Dispatch, JournalToken) {
+        let mut state = self.state.lock();
+        match context.tracker {
+            Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
+            None => self.assign_or_queue(&mut state, message, context, None, false),
+        }
+    }
+
+    /// Dispatches a routed message, under the same rules as a session's queue.
+    fn dispatch_routed(
+        self: &Arc<Self>,
+        state: &mut ShareState,
+        message: &Arc<Message>,
+        context: &PublishContext<'_>,
+        tracker: &FanOutTracker<'_>,
+    ) -> (Dispatch, JournalToken) {
+        let recipient = Recipient::SharedGroup;
+        let qos0 = message.publish().qos == QoS::AtMostOnce;
+        // Only a persistent member ensures that a stored message is delivered.
+        let mut members = state.members.iter();
+        let outcome = match qos0 {
+            false if members.any(|member| member.session.is_persistent()) => QueueOutcome::Stored,
+            false if tracker.confirm => QueueOutcome::Confirming,
+            false | true => QueueOutcome::Sent,
+        };
+        // Do not evict a copy that the route still waits for, because its message would be
+        // dead-lettered.
+        let may_evict = !(outcome == QueueOutcome::Confirming && tracker.backpressure);
+        if !qos0 && state.queue.rejects(message.cost(), may_evict) {
+            tracker.record(QueueOutcome::Full);
+            state.is_route_waiting = true;
+            return (Dispatch::Dropped, JournalToken::COMMITTED);
+        }
+        let mut ticket = match outcome {
+            QueueOutcome::Confirming => Some(tracker.confirmation(recipient, false)),
+            _ if !qos0 && tracker.backpressure && state.queue.is_congested() => {
+                Some(tracker.delay())
+            }
+            _ => None,
+        };
+        if ticket.is_some() && !state.has_responsive_member() {
+            ticket = ticket.and_then(DeliveryTicket::into_overdue);
+        }
+        let sender_retries = outcome == QueueOutcome::Confirming;
+        let (dispatch, commit) =
+            self.assign_or_queue(state, message, context, ticket, sender_retries);
+        match dispatch {
+            Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
+            Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
+            Dispatch::TooLarge => tracker.confirmation(recipient, false).rejected(),
+            Dispatch::NoMember => {}
+        }
+        (dispatch, commit)
+    }
+
+    /// Stops routes from waiting for the queue if no member is responsive.
+    pub(super) fn release_routes(&self) {
+        let mut state = self.state.lock();
+        if !state.queue.is_empty() && !state.has_responsive_member() {
+            state.queue.mark_overdue();
+        }
+    }
+
+    /// Gives a message to a member, or queues it.
+    ///
+    /// `sender_retries` means that the sender keeps the message until a member has acknowledged it.
+    fn assign_or_queue(
+        self: &Arc<Self>,
+        state: &mut ShareState,
+        message: &Arc<Message>,
+        context: &PublishContext<'_>,
+        ticket: Option<DeliveryTicket>,
+        sender_retries: bool,
+    ) -> (Dispatch, JournalToken) {
+        let qos = message.publish().qos;
+        let mut copy = MessageCopy {
+            ticket,
+            share: Some(Arc::clone(self)),
+            ..MessageCopy::new(Arc::clone(message), qos)
+        };
+        let first = self.first_candidate(state, message, context.origin);
+        let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
+        let must_store = can_queue && self.is_sharded && !sender_retries;
+        // Do not overtake queued messages. QoS 0 is not ordered relative to them.
+        if state.queue.is_empty() || qos == QoS::AtMostOnce {
+            let stored = must_store.then(|| state.queue.store(&mut copy, true));
+            copy = match offer(&state.members, first, copy, Readiness::Now) {
+                Ok((index, commit)) => {
+                    let commit = commit.max(stored.unwrap_or_default());
+                    return (self.record_assignment(state, index), commit);
+                }
+                Err(copy) => copy,
+            };
+        }
+        if is_too_large(&state.members, &copy) {
+            self.metrics.too_large_for_peer.add(1);
+            if let Some(ticket) = copy.ticket.take() {
+                ticket.rejected();
+            }
+            state.queue.delete(&copy);
+            return (Dispatch::TooLarge, JournalToken::COMMITTED);
+        }
+        if !can_queue {
+            // The copy cannot use the group's queue, so queue it at any connected member.
+            return match offer(&state.members, first, copy, Readiness::Connected) {
+                Ok((index, commit)) => (self.record_assignment(state, index), commit),
+                Err(copy) if is_connected(&state.members) => {
+                    state.queue.discard(copy);
+                    (Dispatch::Dropped, JournalToken::COMMITTED)
+                }
+                Err(_) => (Dispatch::NoMember, JournalToken::COMMITTED),
+            };
+        }
+        if state.members.is_empty() && !state.keeps_queue {
+            state.queue.delete(&copy);
+            return (Dispatch::NoMember, JournalToken::COMMITTED);
+        }
+        let was_empty = state.queue.is_empty();
+        let mut members = state.members.iter();
+        // A member can be idle although the queue is non-empty, if it is ineligible for the first
+        // messages or the memory budget was exhausted. Nothing else would wake it.
+        let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
+        let idle = idle.map(|member| Arc::clone(&member.session));
+        let durable = must_store || has_durable_member(state);
+        let (queued, commit) = state.queue.push_back(copy, durable);
+        self.has_queued.store(true, Ordering::Release);
+        if was_empty {
+            // A member may have gained space, and found the queue empty, since the offer above.
+            self.drain_queue(state);
+        }
+        if let Some(idle) = idle.filter(|_| !state.queue.is_empty()) {
+            idle.waker().wake();
+        }
+        let dispatch = if queued {
+            Dispatch::Queued
+        } else {
+            Dispatch::Dropped
+        };
+        (dispatch, commit)
+    }
+
+    /// Moves queued messages to a member, up to its send window. Returns `true` if the memory
+    /// budget stopped it.
+    pub(super) fn pull(&self, session: &Session) -> bool {
+        if !self.has_queued.load(Ordering::Acquire) {
+            return false;
+        }
+        let mut state = self.state.lock();
+        let number = session.number();
+        let found = state
+            .members
+            .iter()
+            .position(|member| member.session.number() == number);
+        let Some(index) = found else { return false };
+        let member = state.members[index].clone();
+        // Messages for which the member is ineligible keep their position.
+        let mut skipped = Vec::new();
+        let mut starved = false;
+        while skipped.len() < MAX_SKIPPED
+            && let Some(copy) = state.queue.pop_front()
+        {
+            match member.offer(copy, Readiness::Now) {
+                Ok(_) => {}
+                Err(copy) if member.is_eligible(&copy) => {
+                    starved = member.is_ready(&copy, Readiness::Now);
+                    state.queue.put_back(copy);
+                    break;
+                }
+                Err(copy) => skipped.push(copy),
+            }
+        }
+        for copy in skipped.into_iter().rev() {
+            state.queue.put_back(copy);
+        }
+        self.update_has_queued(&state);
+        if !state.queue.is_congested() && std::mem::take(&mut state.is_route_waiting) {
+            session.notify_routes();
+        }
+        starved
+    }
+
+    /// Puts a member's unacknowledged copies back at the front of the queue, in order.
+    pub(crate) fn requeue(&self, copies: Vec<MessageCopy>) {
+        let mut state = self.state.lock();
+        let durable = has_durable_member(&state);
+        for copy in copies.into_iter().rev() {
+            let durable = durable || (self.is_sharded && copy.queue_id.is_some());
+            state.queue.push_front(copy, durable);
+        }
+        self.drain_queue(&mut state);
+        drop(state);
+        self.release_routes();
+    }
+
+    /// Returns whether an in-flight copy is reassigned when its member disconnects.
+    pub(crate) fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
+        self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
+    }
+
+    /// Drops the members and the queued messages, which have references to the group. Their rows
+    /// stay in the store.
+    pub(super) fn unload(&self) {
+        let mut state = self.state.lock();
+        let members = std::mem::take(&mut state.members);
+        while state.queue.pop_front().is_some() {}
+        drop(state);
+        drop(members);
+    }
+
+    /// Counts a copy that cannot be reassigned as dropped.
+    pub(crate) fn count_lost(&self) {
+        self.state.lock().queue.count_lost();
+    }
+
+    /// Assigns queued messages to members that have space.
+    fn drain_queue(&self, state: &mut ShareState) {
+        while let Some(copy) = state.queue.pop_front() {
+            let first = self.first_candidate(state, &copy.message, None);
+            match offer(&state.members, first, copy, Readiness::Now) {
+                Ok((index, _)) => {
+                    self.record_assignment(state, index);
+                }
+                Err(copy) if state.members.is_empty() && !state.keeps_queue => {
+                    state.queue.discard(copy)
+                }
+                Err(copy) => {
+                    state.queue.put_back(copy);
+                    break;
+                }
+            }
+        }
+        self.update_has_queued(state);
+    }
+
+    /// Returns the index of the member to try first.
+    fn first_candidate(&self, state: &ShareState, message: &Message, origin: Option<u64>) -> usize {
+        let count = state.members.len().max(1);
+        let hash = |hash: u64| usize::try_from(hash % count as u64).unwrap_or(0);
+        match self.strategy {
+            ShareStrategy::RoundRobin | ShareStrategy::Sticky => state.next % count,
+            ShareStrategy::Random => hash(rand::random()),
+            ShareStrategy::HashTopic => hash(self.hasher.hash_one(message.topic())),
+            ShareStrategy::HashClient => hash(self.hasher.hash_one(origin)),
+            ShareStrategy::LeastInflight => (0..state.members.len().min(MAX_COMPARED))
+                .map(|step| (state.next + step) % count)
+                .filter_map(|index| {
+                    let load = state.members[index].session.outbound().load()?;
+                    Some((load, index))
+                })
+                .min_by_key(|(load, _)| *load)
+                .map_or(state.next % count, |(_, index)| index),
+        }
+    }
+
+    fn record_assignment(&self, state: &mut ShareState, index: usize) -> Dispatch {
+        state.next = match self.strategy {
+            ShareStrategy::Sticky => index,
+            _ => index + 1,
+        };
+        Dispatch::Assigned(state.members[index].session.number())
+    }
+
+    /// Updates `has_queued`. Call it before releasing the lock.
+    pub(crate) fn update_has_queued(&self, state: &ShareState) {
+        self.has_queued
+            .store(!state.queue.is_empty(), Ordering::Release);
+    }
+}
+
+impl ShareState {
+    pub(crate) fn has_responsive_member(&self) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.session.outbound().is_responsive())
+    }
+}
+
+/// Returns whether any member's session is durable, which makes the queue durable.
+fn has_durable_member(state: &ShareState) -> bool {
+    let mut members = state.members.iter();
+    members.any(|member| member.session.persister().is_durable())
+}

@@ -1,0 +1,224 @@
+//! The queue of a shared subscription, with the same limits as a session's queue.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::time::Instant;
+
+use super::ShareSettings;
+use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation};
+use crate::config::QueueFull;
+
+#[derive(Debug)]
+pub(crate) struct ShareQueue {
+    copies: VecDeque<MessageCopy>,
+    bytes: usize,
+    /// The queue's part of the memory budget.
+    reservation: QueueReservation,
+    settings: ShareSettings,
+    persister: Persister,
+    /// The range of sequence numbers assigned so far.
+    seqs: Range<u64>,
+}
+
+/// Size of each queue's range of sequence numbers.
+const SEQ_RANGE: u64 = 1 << 40;
+
+/// Number of sequence ranges allocated or restored by this process.
+static NEXT_SEQ_RANGE: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the first sequence number for a new queue: the middle of an unused range, because the
+/// queue grows at both ends.
+///
+/// An earlier queue with the same name may still have rows in the store. If a new copy reused such
+/// a key and completed before it was written, the stale row would never be deleted.
+fn allocate_start_seq() -> u64 {
+    let range = NEXT_SEQ_RANGE.fetch_add(1, Ordering::Relaxed) % (u64::MAX / SEQ_RANGE);
+    range * SEQ_RANGE + SEQ_RANGE / 2
+}
+
+/// Keeps new queues from using the range of a stored sequence number.
+pub(super) fn reserve_seq(seq: u64) {
+    NEXT_SEQ_RANGE.fetch_max(seq / SEQ_RANGE + 1, Ordering::Relaxed);
+}
+
+impl ShareQueue {
+    pub(super) fn new(settings: &ShareSettings, persister: Persister) -> Self {
+        let start = allocate_start_seq();
+        Self {
+            copies: VecDeque::new(),
+            bytes: 0,
+            reservation: settings.budget.queue_reservation(),
+            settings: settings.clone(),
+            persister,
+            seqs: start..start,
+        }
+    }
+
+    /// Appends a copy from the store.
+    pub(super) fn restore(&mut self, mut copy: MessageCopy) {
+        if self.copies.is_empty() {
+            self.seqs.start = copy.seq;
+        }
+        self.seqs.end = copy.seq + 1;
+        copy.payload_reservation = self.reservation.force_reserve(&copy.message);
+        self.count(&copy);
+        self.copies.push_back(copy);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.copies.is_empty()
+    }
+
+    /// Appends a copy, and persists it if `durable`. Returns `false` if the overflow policy dropped
+    /// it.
+    pub(super) fn push_back(
+        &mut self,
+        mut copy: MessageCopy,
+        durable: bool,
+    ) -> (bool, JournalToken) {
+        let drops_oldest = self.drops_oldest();
+        while !self.reserve(&mut copy) {
+            let oldest = if drops_oldest { self.pop_front() } else { None };
+            let Some(oldest) = oldest else {
+                self.evict(copy);
+                return (false, JournalToken::COMMITTED);
+            };
+            self.evict(oldest);
+        }
+        let commit = if durable {
+            self.store(&mut copy, false)
+        } else {
+            self.persister.unstore_copy(&mut copy);
+            JournalToken::COMMITTED
+        };
+        self.copies.push_back(copy);
+        (true, commit)
+    }
+
+    /// Persists a copy as the last one. `online` means that a member is about to get it.
+    pub(super) fn store(&mut self, copy: &mut MessageCopy, online: bool) -> JournalToken {
+        self.seqs.end += 1;
+        self.persister.store_copy(copy, self.seqs.end - 1, online)
+    }
+
+    /// Undoes [`pop_front`](Self::pop_front).
+    pub(super) fn put_back(&mut self, mut copy: MessageCopy) {
+        copy.payload_reservation = self.reservation.force_reserve(&copy.message);
+        self.count(&copy);
+        self.copies.push_front(copy);
+    }
+
+    /// Prepends a copy that a member did not acknowledge, ignoring the limits. Its row moves to
+    /// this queue.
+    pub(super) fn push_front(&mut self, mut copy: MessageCopy, durable: bool) {
+        if durable {
+            self.seqs.start -= 1;
+            self.persister.store_copy(&mut copy, self.seqs.start, false);
+        } else {
+            self.persister.unstore_copy(&mut copy);
+        }
+        self.put_back(copy);
+    }
+
+    pub(crate) fn pop_front(&mut self) -> Option<MessageCopy> {
+        let copy = self.copies.pop_front()?;
+        self.bytes -= copy.message.cost();
+        self.reservation.release(&copy.message);
+        self.settings.metrics.share_messages.sub(1);
+        Some(copy)
+    }
+
+    /// Drops and counts a copy.
+    pub(super) fn discard(&self, copy: MessageCopy) {
+        self.count_lost();
+        self.delete(&copy);
+    }
+
+    pub(crate) fn discard_all(&mut self) {
+        while let Some(copy) = self.pop_front() {
+            self.discard(copy);
+        }
+    }
+
+    /// Deletes the row of a copy that is no longer in the queue.
+    pub(crate) fn delete(&self, copy: &MessageCopy) {
+        self.persister.delete_copy(copy, false);
+    }
+
+    /// Returns when the first message was received.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        self.copies.front().map(|copy| copy.message.received_at())
+    }
+
+    /// Drops a copy under the overflow policy.
+    fn evict(&self, mut copy: MessageCopy) {
+        if let Some(ticket) = copy.ticket.take() {
+            ticket.rejected();
+        }
+        self.discard(copy);
+    }
+
+    /// Returns whether the queue is full and would drop a new copy rather than an old one.
+    pub(super) fn rejects(&self, bytes: usize, may_evict: bool) -> bool {
+        !(self.fits(bytes) || (may_evict && self.drops_oldest()))
+    }
+
+    /// Returns whether the queue is more than half full.
+    pub(crate) fn is_congested(&self) -> bool {
+        let limits = &self.settings.queue;
+        self.copies.len() * 2 > limits.messages || self.bytes * 2 > limits.bytes
+    }
+
+    pub(super) fn mark_overdue(&mut self) {
+        self.copies.iter_mut().for_each(MessageCopy::mark_overdue);
+    }
+
+    fn fits(&self, bytes: usize) -> bool {
+        let limits = &self.settings.queue;
+        self.copies.len() < limits.messages
+            && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes)
+    }
+
+    fn drops_oldest(&self) -> bool {
+        matches!(
+            self.settings.queue.full,
+            QueueFull::DropOldest | QueueFull::DropOldestQos0First
+        )
+    }
+
+    pub(super) fn count_lost(&self) {
+        let policy = self.settings.queue.full;
+        self.settings.metrics.queue_dropped(policy).add(1);
+    }
+
+    fn reserve(&mut self, copy: &mut MessageCopy) -> bool {
+        let payload_reservation = if self.fits(copy.message.cost()) {
+            self.reservation.try_reserve(&copy.message)
+        } else {
+            None
+        };
+        let Some(payload_reservation) = payload_reservation else {
+            return false;
+        };
+        copy.payload_reservation = payload_reservation;
+        self.count(copy);
+        true
+    }
+
+    fn count(&mut self, copy: &MessageCopy) {
+        self.bytes += copy.message.cost();
+        self.settings.metrics.share_messages.add(1);
+    }
+}
+
+impl Drop for ShareQueue {
+    fn drop(&mut self) {
+        // The process is shutting down, so keep the stored rows.
+        while let Some(mut copy) = self.pop_front() {
+            copy.queue_id = None;
+            self.discard(copy);
+        }
+    }
+}

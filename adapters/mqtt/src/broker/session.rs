@@ -1,0 +1,406 @@
+//! MQTT sessions: the per-client subscriptions, outbound queue and QoS 2 state.
+//!
+//! A [`Session`] lives as long as the MQTT session, and a [`ConnectionHandle`] as long as one of
+//! its connections. The router only deals with sessions. While a client is connected, its driver
+//! task owns the in-flight messages; on disconnect they return to the session.
+
+mod blocked;
+mod budget;
+mod connection_handle;
+mod copy;
+mod deadlines;
+mod eviction;
+mod inbound_qos2;
+mod journal;
+mod key;
+mod queue;
+mod slots;
+mod subscriptions;
+mod table;
+mod takeover;
+mod view;
+mod wake_list;
+mod will;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+use weida_bridge::SessionKey;
+
+pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
+pub(crate) use budget::{
+    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, QueueReservation, Reservation,
+};
+pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
+pub(crate) use copy::{InFlightCopy, MessageCopy};
+pub(crate) use inbound_qos2::{InboundQos2, Qos2Identity, Qos2State, StoredPacketId};
+pub(crate) use journal::{
+    AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
+    RetainedChange, SessionRecord, StoreHealth,
+};
+pub(crate) use key::TableKey;
+pub(crate) use queue::{
+    BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
+};
+pub(crate) use slots::{SessionSlot, SessionSlots};
+pub(crate) use subscriptions::Subscriptions;
+pub(crate) use table::SessionTable;
+pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSettings};
+pub(crate) use wake_list::WakeList;
+pub(crate) use will::{
+    DisconnectPolicy, NEVER_EXPIRES, PendingWill, WillPublisher, will_to_publish,
+};
+
+use self::deadlines::Deadlines;
+use self::queue::PushResult;
+use crate::broker::acl::Permissions;
+use crate::broker::auth::ClientLogin;
+use crate::broker::router::{
+    FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
+};
+use crate::broker::store::keys::StoredKey;
+use crate::codec::{TopicName, Will};
+
+/// An MQTT session.
+#[derive(Debug)]
+pub(crate) struct Session {
+    /// Unique number, used as the key in the subscription trie and in the admin API.
+    number: u64,
+    /// Its principal is the [owner](crate::broker::auth::session_owner).
+    key: SessionKey,
+    table_key: TableKey,
+    /// Weak, because the router's subscriptions own the session.
+    router: Weak<Router>,
+    deadlines: Arc<Deadlines>,
+    persister: Persister,
+    outbound: Mutex<OutboundQueue>,
+    subscriptions: Mutex<Subscriptions>,
+    shares: Memberships,
+    /// Unfinished replays of retained messages, kept here while the client is offline.
+    replays: Mutex<RetainedReplays>,
+    inbound_qos2: Mutex<InboundQos2>,
+    /// The most recent connection, which may have closed.
+    last_connection: Mutex<LastConnection>,
+    /// Wakes the connection's driver.
+    waker: AtomicWaker,
+    /// Set when the ACL rules change. Every delivery is then authorized again.
+    acl_changed: AtomicBool,
+    /// Whether the session outlives its connection.
+    persistent: AtomicBool,
+    /// Whether the will is stored although the session is not durable.
+    has_stored_will: AtomicBool,
+    /// Whether the store lost the subscriptions, and the client has yet to get Session Present = 0.
+    pub(crate) has_lost_subscriptions: AtomicBool,
+}
+
+/// A session's most recent connection and its permissions.
+#[derive(Debug, Default)]
+struct LastConnection {
+    connection: Weak<ConnectionHandle>,
+    login: Option<ClientLogin>,
+    access: Arc<Permissions>,
+}
+
+impl Session {
+    fn new(
+        key: SessionKey,
+        table_key: TableKey,
+        outbound: OutboundQueue,
+        router: Weak<Router>,
+        deadlines: Arc<Deadlines>,
+        persister: Persister,
+        qos2_reservation: Reservation,
+    ) -> Self {
+        // Start at a random value so that an operator cannot delete the wrong session with a number
+        // from before a restart.
+        static NEXT_NUMBER: std::sync::LazyLock<AtomicU64> =
+            std::sync::LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 32)));
+        Self {
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            key,
+            table_key,
+            router,
+            deadlines,
+            outbound: Mutex::new(outbound),
+            subscriptions: Mutex::default(),
+            shares: Memberships::default(),
+            replays: Mutex::default(),
+            inbound_qos2: Mutex::new(InboundQos2::new(persister.clone(), qos2_reservation)),
+            persister,
+            last_connection: Mutex::default(),
+            waker: AtomicWaker::new(),
+            acl_changed: AtomicBool::new(false),
+            persistent: AtomicBool::new(false),
+            has_stored_will: AtomicBool::new(false),
+            has_lost_subscriptions: AtomicBool::new(false),
+        }
+    }
+
+    /// Creates a session that is not in a session table.
+    #[cfg(test)]
+    pub(crate) fn for_test(id: &str, outbound: OutboundQueue) -> Arc<Self> {
+        let anonymous = weida_bridge::Principal::anonymous();
+        let table_key = TableKey::new("g".into(), None, id.into());
+        Arc::new(Self::new(
+            SessionKey::new("g", anonymous, id),
+            table_key,
+            outbound,
+            Weak::new(),
+            Arc::default(),
+            Persister::default(),
+            MemoryBudget::new(1 << 30).reservation(),
+        ))
+    }
+
+    /// Sets the sequence number of the next queued message.
+    fn start_at(&mut self, seq: u64) {
+        let outbound = self.outbound.get_mut();
+        outbound.start_at(seq);
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    pub(crate) fn key(&self) -> &SessionKey {
+        &self.key
+    }
+
+    /// Returns the handle that persists this session's changes.
+    pub(crate) fn persister(&self) -> &Persister {
+        &self.persister
+    }
+
+    pub(crate) fn journal(&self) -> &dyn Journal {
+        &**self.persister.journal()
+    }
+
+    /// Returns the permissions of the most recent connection.
+    pub(crate) fn access(&self) -> Arc<Permissions> {
+        Arc::clone(&self.last_connection().access)
+    }
+
+    /// Returns the login of the most recent connection.
+    pub(crate) fn login(&self) -> Option<ClientLogin> {
+        self.last_connection().login.clone()
+    }
+
+    /// Replaces the permissions of the most recent connection after a reload.
+    pub(crate) fn reauthorize(&self, resolve: impl FnOnce(&ClientLogin) -> Permissions) {
+        let mut last = self.last_connection();
+        if let Some(login) = &last.login {
+            last.access = Arc::new(resolve(login));
+        }
+        self.mark_acl_changed();
+    }
+
+    /// Makes the session check every delivery against the ACL from now on.
+    fn mark_acl_changed(&self) {
+        self.acl_changed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the ACL allows delivering `topic`. `filtered` means that the subscription
+    /// matches more topics than the ACL allows.
+    pub(crate) fn may_deliver(&self, filtered: bool, topic: &TopicName) -> bool {
+        let needs_check = filtered || self.acl_changed.load(Ordering::Relaxed);
+        !needs_check || self.access().may_deliver(topic)
+    }
+
+    /// Locks the outbound queue. Never hold the guard across an await.
+    pub(crate) fn outbound(&self) -> MutexGuard<'_, OutboundQueue> {
+        self.outbound.lock()
+    }
+
+    /// Locks the set of topic filters. Never hold the guard across an await.
+    pub(crate) fn subscriptions(&self) -> MutexGuard<'_, Subscriptions> {
+        self.subscriptions.lock()
+    }
+
+    /// Locks the inbound QoS 2 state. Never hold the guard across an await.
+    pub(crate) fn inbound_qos2(&self) -> MutexGuard<'_, InboundQos2> {
+        self.inbound_qos2.lock()
+    }
+
+    /// Returns the session's shared subscriptions.
+    pub(crate) fn shares(&self) -> &Memberships {
+        &self.shares
+    }
+
+    /// Locks the unfinished replays of retained messages, which are kept here while the client is
+    /// offline.
+    pub(crate) fn replays(&self) -> MutexGuard<'_, RetainedReplays> {
+        self.replays.lock()
+    }
+
+    /// Queues a copy and wakes the driver if needed. The token commits when the copy is persisted.
+    ///
+    /// With a `blocked_slot`, the publisher can wait for space in a full queue. With `wakes`, the
+    /// wake-up is deferred until that list is flushed.
+    pub(crate) fn enqueue(
+        self: &Arc<Self>,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
+        let pushed = self.outbound().push(copy, blocked_slot);
+        self.wake_for(pushed, wakes)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), for a copy that comes from a route.
+    pub(crate) fn enqueue_routed(
+        self: &Arc<Self>,
+        copy: MessageCopy,
+        tracker: &FanOutTracker<'_>,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
+        let (recipient, persistent) = (Recipient::Session(self.number), self.is_persistent());
+        let pushed = self
+            .outbound()
+            .push_routed(copy, tracker, recipient, persistent);
+        self.wake_for(pushed, wakes)
+    }
+
+    /// Returns whether the session outlives its connection.
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.persistent.load(Ordering::Relaxed)
+    }
+
+    fn set_persistent(&self, persistent: bool) {
+        self.persistent.store(persistent, Ordering::Relaxed);
+    }
+
+    /// Stops routes from waiting for a client that is offline or makes no progress.
+    pub(crate) fn stall(&self) {
+        self.outbound().stall();
+        self.shares.release_routes();
+    }
+
+    /// Notifies waiting routes that this session can accept messages again.
+    pub(crate) fn notify_routes(&self) {
+        if let Some(router) = self.router.upgrade() {
+            router.waiting_sinks().notify();
+        }
+    }
+
+    fn wake_for(
+        self: &Arc<Self>,
+        pushed: PushResult,
+        wakes: Option<&mut WakeList>,
+    ) -> (EnqueueResult, JournalToken) {
+        match wakes {
+            _ if pushed.enqueued == EnqueueResult::EndSession => self.overflow(),
+            // Another publisher may have deferred the wake-up for longer than the queue can absorb.
+            _ if pushed.urgent => self.waker.wake(),
+            _ if !pushed.wake => {}
+            Some(wakes) => wakes.push(self),
+            None => self.waker.wake(),
+        }
+        (pushed.enqueued, pushed.commit)
+    }
+
+    /// Queues a copy if `predicate` allows it and it fits. Otherwise returns the copy.
+    pub(crate) fn try_enqueue(
+        &self,
+        copy: MessageCopy,
+        predicate: impl FnOnce(&OutboundQueue, &MessageCopy) -> bool,
+    ) -> Result<JournalToken, MessageCopy> {
+        let mut outbound = self.outbound();
+        if !predicate(&outbound, &copy) {
+            return Err(copy);
+        }
+        let pushed = outbound.try_push(copy)?;
+        drop(outbound);
+        if pushed.wake {
+            self.waker.wake();
+        }
+        Ok(pushed.commit)
+    }
+
+    /// Ends the session under the `EndSession` overflow policy, so that the client notices the
+    /// loss.
+    fn overflow(&self) {
+        let connection = self.last_connection().connection.upgrade();
+        if let Some(connection) = connection {
+            connection.close(DisconnectRequest::QueueFull);
+        }
+        // An offline session is removed by the deadline task.
+        self.deadlines
+            .set(Instant::now(), self.number, self.table_key.clone());
+    }
+
+    /// Removes QoS 1 and 2 copies that were acknowledged, expired or too large. The flag is whether
+    /// PUBREC was received.
+    pub(crate) fn complete(&self, copies: &[(MessageCopy, bool)]) {
+        self.outbound().complete(copies);
+    }
+
+    /// Returns whether the session has ended and only awaits removal from the table.
+    fn has_ended(&self) -> bool {
+        self.outbound().has_ended()
+    }
+
+    /// Removes the session's subscriptions, queued messages and stored rows.
+    ///
+    /// The next session with this key uses the same rows, so this must run before the key is freed.
+    fn end(&self) -> JournalToken {
+        let filters: Vec<_> = self.subscriptions().drain().collect();
+        if let Some(router) = self.router.upgrade()
+            && !filters.is_empty()
+        {
+            router.unsubscribe(self, filters.iter().map(|filter| &**filter));
+        }
+        for filter in &filters {
+            self.persister.delete_subscription(filter);
+        }
+        // Replays hold a reference to the session.
+        let replays = std::mem::take(&mut *self.replays());
+        drop(replays);
+        self.inbound_qos2().end();
+        let closed = self.outbound().close();
+        return_to_groups(closed.into_reassigned());
+        if self.has_stored_will.swap(false, Ordering::Relaxed) {
+            let key = StoredKey::of(&self.key);
+            self.journal().save_will(key, None);
+            self.journal().delete_session(key);
+        }
+        self.persister.save_will(None);
+        self.persister.delete_session()
+    }
+
+    /// Stores the will of a session that is not durable. After a crash, the session is restored as
+    /// expired, which publishes the will. CONNACK does not wait for this write.
+    fn store_will(&self, will: &Will, record: &SessionRecord<'_>) {
+        let key = StoredKey::of(&self.key);
+        self.has_stored_will.store(true, Ordering::Relaxed);
+        self.journal().save_will(key, Some(will));
+        self.journal().save_session(key, record);
+    }
+
+    /// Returns the waker of the connection's driver.
+    pub(crate) fn waker(&self) -> &AtomicWaker {
+        &self.waker
+    }
+
+    fn attach(&self, connection: &Arc<ConnectionHandle>) {
+        let (access, mut last) = (connection.access_owned(), self.last_connection());
+        // The client may resume the session at another listener, where another rule applies.
+        if access.restricts(&last.access) {
+            self.mark_acl_changed();
+        }
+        *last = LastConnection {
+            connection: Arc::downgrade(connection),
+            login: Some(connection.login()),
+            access,
+        };
+    }
+
+    fn last_connection(&self) -> MutexGuard<'_, LastConnection> {
+        self.last_connection.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,84 @@
+//! A session's copy of a published message.
+
+use std::sync::Arc;
+
+use super::budget::PayloadReservation;
+use super::journal::CopyKey;
+use super::{ContentRef, Journal, JournalToken};
+use crate::broker::router::{DeliveryTicket, Message, ShareGroup};
+use crate::broker::store::keys::QueueId;
+use crate::codec::{PacketId, QoS, SubscriptionIds};
+
+/// A message queued for one session, with its per-subscriber delivery options.
+#[derive(Debug)]
+pub(crate) struct MessageCopy {
+    pub(crate) message: Arc<Message>,
+    /// The lower of the published and the granted QoS.
+    pub(crate) qos: QoS,
+    pub(crate) retain: bool,
+    pub(crate) subscription_ids: SubscriptionIds,
+    /// Sequence number in the queue, for QoS 1 and 2. Determines the packet identifier.
+    pub(crate) seq: u64,
+    /// Commits when the copy is persisted.
+    pub(crate) commit: JournalToken,
+    /// Reports the client's acknowledgement to the waiting route.
+    pub(crate) ticket: Option<DeliveryTicket>,
+    /// The shared subscription that takes the copy back if the session ends.
+    pub(crate) share: Option<Arc<ShareGroup>>,
+    /// The stored queue that holds the copy, if it is persisted.
+    pub(crate) queue_id: Option<QueueId>,
+    /// The sequence number in `queue_id`. It differs from `seq` while a session that is not durable
+    /// has a copy from the stored queue of a shared subscription.
+    pub(crate) stored_seq: u64,
+    /// The memory charged for the payload.
+    pub(crate) payload_reservation: PayloadReservation,
+}
+
+impl MessageCopy {
+    /// Creates a copy with default delivery options.
+    pub(crate) fn new(message: Arc<Message>, qos: QoS) -> Self {
+        Self {
+            message,
+            qos,
+            retain: false,
+            subscription_ids: SubscriptionIds::default(),
+            seq: 0,
+            commit: JournalToken::COMMITTED,
+            ticket: None,
+            share: None,
+            queue_id: None,
+            stored_seq: 0,
+            payload_reservation: PayloadReservation::default(),
+        }
+    }
+
+    /// Stops a route from waiting for this copy. See [`DeliveryTicket::into_overdue`].
+    pub(crate) fn mark_overdue(&mut self) {
+        self.ticket = self.ticket.take().and_then(DeliveryTicket::into_overdue);
+    }
+
+    /// Deletes the copy's row from `journal`, if it has one.
+    pub(crate) fn delete_from(&self, journal: &dyn Journal, pubrec_received: bool) {
+        if let Some(key) = self.key() {
+            let content = match pubrec_received {
+                true => ContentRef::Released,
+                false => ContentRef::Message(Arc::clone(&self.message)),
+            };
+            journal.delete_copy(key, content);
+        }
+    }
+
+    /// Returns the copy's key in the store, if it is persisted.
+    pub(crate) fn key(&self) -> Option<CopyKey> {
+        self.queue_id.map(|queue_id| (queue_id, self.stored_seq))
+    }
+}
+
+/// A QoS 1 or 2 copy that was sent and is not complete yet.
+#[derive(Debug)]
+pub(crate) struct InFlightCopy {
+    pub(crate) copy: MessageCopy,
+    pub(crate) packet_id: PacketId,
+    /// Whether PUBREC was received, so that PUBREL is next.
+    pub(crate) pubrec_received: bool,
+}

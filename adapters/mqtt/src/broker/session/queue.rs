@@ -1,0 +1,581 @@
+//! A session's bounded outbound queue.
+//!
+//! QoS 0 copies wait only for the socket, and the oldest are dropped on overflow. QoS 1 and 2
+//! copies wait for the send window or for the client to reconnect, and count against the limits
+//! until they are acknowledged. Control packets bypass the queue.
+
+mod backlog;
+mod lifecycle;
+mod overflow;
+mod pacing;
+mod routed;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::backlog::Backlog;
+pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
+use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
+use super::budget::QueueReservation;
+use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
+use crate::broker::quota::Quota;
+use crate::codec::{QoS, Version};
+use crate::config::{QueueFull, QueueLimits};
+use crate::metrics::ListenerMetrics;
+
+/// Number of queued copies after which the gauges are updated even if the client does not read.
+const REPORT_EVERY: usize = 64;
+/// The size of queued QoS 0 copies above which senders that can wait add no more. The rest of
+/// `write_buffer` absorbs the bursts of senders that cannot.
+const QOS0_BACKPRESSURE_BYTES: usize = 128 << 10;
+/// An empty QoS 0 queue with room for more copies than this is freed.
+const MAX_IDLE_COPIES: usize = 4096;
+
+/// The limits of the client that is connected to a queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReceiverLimits {
+    /// Maximum number of QoS 1 and 2 copies in flight.
+    pub(crate) window: usize,
+    /// Protocol version.
+    pub(crate) version: Version,
+    /// The client's Maximum Packet Size.
+    pub(crate) max_packet_bytes: usize,
+}
+
+/// The result of queueing a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EnqueueResult {
+    /// Queued.
+    Queued,
+    /// Queued, and the queue is filling up. The publisher should yield.
+    Congested,
+    /// Dropped and counted.
+    Dropped,
+    /// The overflow policy ends the session.
+    EndSession,
+}
+
+/// The result of [`OutboundQueue::push`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PushResult {
+    pub(super) enqueued: EnqueueResult,
+    /// Commits when the copy is persisted.
+    pub(super) commit: JournalToken,
+    /// The driver must be woken.
+    pub(super) wake: bool,
+    /// The queue is filling up, so the wake-up must not be deferred.
+    pub(super) urgent: bool,
+}
+
+impl PushResult {
+    const DROPPED: Self = Self {
+        enqueued: EnqueueResult::Dropped,
+        commit: JournalToken::COMMITTED,
+        wake: false,
+        urgent: false,
+    };
+}
+
+/// Limits for one call of [`OutboundQueue::pull`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PullLimits {
+    /// Soft limit on the size of the copies. The last copy may exceed it.
+    pub(crate) bytes: usize,
+    /// Free slots in the send window.
+    pub(crate) window: usize,
+}
+
+/// The outbound queue of one session.
+#[derive(Debug)]
+pub(crate) struct OutboundQueue {
+    limits: QueueLimits,
+    metrics: Arc<ListenerMetrics>,
+    persister: Persister,
+    qos0: VecDeque<MessageCopy>,
+    qos0_bytes: usize,
+    unsent: Backlog,
+    /// Whether a read from the store is in progress.
+    is_loading: bool,
+    /// Lower bound on the earliest expiry in `unsent`.
+    next_expiry: Option<Instant>,
+    next_seq: u64,
+    /// Copies that were in flight when the last connection closed, in send order.
+    unfinished: VecDeque<InFlightCopy>,
+    /// Number of QoS 1 and 2 copies that are queued or in flight.
+    unacked: usize,
+    unacked_bytes: usize,
+    /// The count and size last added to the listener's gauges.
+    reported: (usize, usize),
+    /// Copies whose publishers wait for space, bounded by the message limit. They are already
+    /// persisted, because a QoS 2 publisher does not resend a message whose identifier is stored.
+    blocked: VecDeque<(MessageCopy, BlockedCopy)>,
+    /// The queue's part of the memory budget.
+    reservation: QueueReservation,
+    /// The tenant's quota that `unacked_bytes` counts against, if the queue is in the store.
+    store_quota: Option<Arc<Quota>>,
+    receiver: Option<ReceiverLimits>,
+    /// Whether the driver was woken and has not pulled yet.
+    was_woken: bool,
+    /// Whether the driver was woken a second time because the queue is filling up.
+    was_woken_urgently: bool,
+    client: ClientState,
+    /// The session is ending and the queue accepts no more copies.
+    is_closing: bool,
+    /// The client has stopped acknowledging or reading.
+    stalled: bool,
+    /// Whether a route waits for space because its copy was rejected.
+    is_route_waiting: bool,
+    /// Whether the queue held more than twice its limit when the client stalled. Until the queue
+    /// drains, routes may then no longer exceed the limit.
+    is_overfull: bool,
+    /// Cancelled to resume the publishers that have paused for this client.
+    caught_up: Option<CancellationToken>,
+    /// Whether the client failed to catch up in time. No publisher pauses for it until it does.
+    is_lagging: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ClientState {
+    Online,
+    Offline,
+    /// The session has ended.
+    Ended,
+}
+
+impl OutboundQueue {
+    pub(crate) fn new(
+        limits: QueueLimits,
+        metrics: Arc<ListenerMetrics>,
+        reservation: QueueReservation,
+        persister: Persister,
+    ) -> Self {
+        Self {
+            limits,
+            reservation,
+            metrics,
+            persister,
+            qos0: VecDeque::new(),
+            qos0_bytes: 0,
+            unsent: Backlog::new(limits.cache),
+            is_loading: false,
+            next_expiry: None,
+            next_seq: 0,
+            unfinished: VecDeque::new(),
+            unacked: 0,
+            unacked_bytes: 0,
+            reported: (0, 0),
+            blocked: VecDeque::new(),
+            store_quota: None,
+            receiver: None,
+            was_woken: false,
+            was_woken_urgently: false,
+            client: ClientState::Online,
+            is_closing: false,
+            stalled: false,
+            is_route_waiting: false,
+            is_overfull: false,
+            caught_up: None,
+            is_lagging: false,
+        }
+    }
+
+    /// Counts the copies against a tenant's quota in the store.
+    pub(super) fn with_store_quota(mut self, quota: Option<Arc<Quota>>) -> Self {
+        self.store_quota = quota;
+        self
+    }
+
+    /// Returns whether the tenant's quota forbids another copy. A client that makes progress is
+    /// exempt, because its copies do not stay in the store.
+    fn exceeds_store_quota(&self, bytes: usize) -> bool {
+        let exceeds = |quota: &Arc<Quota>| quota.used() + bytes > quota.limit();
+        self.store_quota.as_ref().is_some_and(exceeds) && !self.is_responsive()
+    }
+
+    /// Queues a copy or applies the overflow policy. The publisher can only block if it passes a
+    /// `blocked_slot`.
+    pub(super) fn push(
+        &mut self,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> PushResult {
+        match self.client {
+            _ if self.is_closing => return PushResult::DROPPED,
+            ClientState::Online => {}
+            ClientState::Offline => {
+                if copy.qos == QoS::AtMostOnce && !self.limits.qos0_offline {
+                    self.metrics.qos0_offline.add(1);
+                    return PushResult::DROPPED;
+                }
+            }
+            ClientState::Ended => return PushResult::DROPPED,
+        }
+        let (enqueued, commit) = match copy.qos {
+            QoS::AtMostOnce => (self.push_qos0(copy), JournalToken::COMMITTED),
+            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_qos1_or_2(copy, blocked_slot),
+        };
+        self.pushed(enqueued, commit)
+    }
+
+    fn pushed(&mut self, enqueued: EnqueueResult, commit: JournalToken) -> PushResult {
+        if self.client != ClientState::Online || self.unacked >= self.reported.0 + REPORT_EVERY {
+            self.update_gauges();
+        }
+        PushResult {
+            enqueued,
+            commit,
+            wake: !std::mem::replace(&mut self.was_woken, true),
+            urgent: enqueued != EnqueueResult::Queued
+                && !std::mem::replace(&mut self.was_woken_urgently, true),
+        }
+    }
+
+    /// Queues a copy, or returns it instead of applying the overflow policy.
+    pub(super) fn try_push(&mut self, mut copy: MessageCopy) -> Result<PushResult, MessageCopy> {
+        if self.is_closing || self.receiver.is_none() {
+            return Err(copy);
+        }
+        let qos0 = copy.qos == QoS::AtMostOnce;
+        let fits = self.blocked.is_empty() && self.fits(copy.message.cost());
+        if !qos0 && !fits {
+            return Err(copy);
+        }
+        let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) else {
+            return Err(copy);
+        };
+        copy.payload_reservation = payload_reservation;
+        if self.stalled {
+            copy.mark_overdue();
+        }
+        let commit = if qos0 {
+            if let Some(ticket) = copy.ticket.take() {
+                ticket.sent();
+            }
+            self.persister.unstore_copy(&mut copy);
+            while !self.fits_qos0(copy.message.cost()) && self.drop_oldest_qos0() {}
+            self.qos0_bytes += copy.message.cost();
+            self.qos0.push_back(copy);
+            JournalToken::COMMITTED
+        } else {
+            self.append(copy)
+        };
+        Ok(PushResult {
+            enqueued: EnqueueResult::Queued,
+            commit,
+            wake: !std::mem::replace(&mut self.was_woken, true),
+            urgent: false,
+        })
+    }
+
+    fn push_qos0(&mut self, mut copy: MessageCopy) -> EnqueueResult {
+        let bytes = copy.message.cost();
+        while !self.fits_qos0(bytes) && self.drop_oldest_qos0() {}
+        copy.payload_reservation = loop {
+            if let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) {
+                break payload_reservation;
+            }
+            if !self.drop_oldest_qos0() {
+                self.metrics.qos0_dropped.add(1);
+                return EnqueueResult::Dropped;
+            }
+        };
+        self.qos0_bytes += bytes;
+        self.qos0.push_back(copy);
+        if self.qos0_bytes > self.qos0_backpressure_bytes() {
+            EnqueueResult::Congested
+        } else {
+            EnqueueResult::Queued
+        }
+    }
+
+    /// Returns whether the limits allow another QoS 0 copy. A queue that is at most half full takes
+    /// a copy of any size.
+    fn fits_qos0(&self, bytes: usize) -> bool {
+        let max = self.limits.write_buffer_bytes;
+        self.qos0.len() < self.limits.qos0_messages()
+            && (self.qos0_bytes + bytes <= max || self.qos0_bytes <= max / 2)
+    }
+
+    fn qos0_backpressure_bytes(&self) -> usize {
+        QOS0_BACKPRESSURE_BYTES.min(self.limits.write_buffer_bytes / 2)
+    }
+
+    fn drop_oldest_qos0(&mut self) -> bool {
+        let Some(oldest) = self.qos0.pop_front() else {
+            return false;
+        };
+        self.qos0_bytes -= oldest.message.cost();
+        self.reservation.release(&oldest.message);
+        self.metrics.qos0_dropped.add(1);
+        true
+    }
+
+    fn push_qos1_or_2(
+        &mut self,
+        mut copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> (EnqueueResult, JournalToken) {
+        let bytes = copy.message.cost();
+        let full = self.limits.full;
+        if self.exceeds_store_quota(bytes) {
+            // The overflow policy does not apply, because other sessions may occupy the space.
+            self.metrics.queue_dropped(full).add(1);
+            return (reject(copy), JournalToken::COMMITTED);
+        }
+        loop {
+            let within_limits = self.blocked.is_empty() && self.fits(bytes);
+            if within_limits
+                && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
+            {
+                copy.payload_reservation = payload_reservation;
+                break;
+            }
+            if within_limits && self.spill_one() {
+                continue;
+            }
+            // Drop expired messages before live ones.
+            if self.drop_expired(copy.message.received_at()) {
+                continue;
+            }
+            let offline = self.client == ClientState::Offline;
+            match full {
+                QueueFull::DropNewest => {
+                    self.metrics.queue_dropped(full).add(1);
+                    return (reject(copy), JournalToken::COMMITTED);
+                }
+                QueueFull::Block => {
+                    return (self.block(copy, blocked_slot), JournalToken::COMMITTED);
+                }
+                // Drop QoS 0 copies first if that frees the exhausted resource.
+                QueueFull::DropOldestQos0First
+                    if (within_limits || offline) && self.drop_oldest_qos0() => {}
+                QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
+                    self.metrics.queue_dropped(full).add(1);
+                    // Copies in flight cannot be evicted.
+                    let Some(oldest) = self.unsent.pop() else {
+                        return (reject(copy), JournalToken::COMMITTED);
+                    };
+                    self.discard(oldest);
+                }
+                QueueFull::EndSession => {
+                    self.metrics.queue_dropped(full).add(1);
+                    reject(copy);
+                    // Delete the session before another connection can acquire its key.
+                    self.is_closing = true;
+                    return (EnqueueResult::EndSession, self.persister.delete_session());
+                }
+            }
+        }
+        let commit = self.append(copy);
+        let congested =
+            self.unacked * 2 > self.limits.messages || self.unacked_bytes * 2 > self.limits.bytes;
+        let enqueued = if congested {
+            EnqueueResult::Congested
+        } else {
+            EnqueueResult::Queued
+        };
+        (enqueued, commit)
+    }
+
+    /// Returns whether the queue limits allow another copy of this size.
+    fn fits(&self, bytes: usize) -> bool {
+        // While the client is offline, QoS 0 copies count against the same limits.
+        let (others, other_bytes) = match self.client {
+            ClientState::Offline => (self.qos0.len(), self.qos0_bytes),
+            ClientState::Online | ClientState::Ended => (0, 0),
+        };
+        let count = self.unacked + others;
+        let (used, max) = (self.unacked_bytes + other_bytes, self.limits.bytes);
+        // A client that keeps up does not miss a large message because small ones are ahead of it.
+        count < self.limits.messages
+            && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
+    }
+
+    fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
+        self.add_usage(copy.message.cost());
+        let commit = self.assign_seq(&mut copy);
+        self.push_backlog(BacklogEntry::InMemory(copy));
+        self.spill();
+        commit
+    }
+
+    /// Assigns the next sequence number to the copy and persists it.
+    fn assign_seq(&mut self, copy: &mut MessageCopy) -> JournalToken {
+        let seq = self.next_seq;
+        self.next_seq += 1;
+        let online = self.client == ClientState::Online;
+        copy.commit = self.persister.store_copy(copy, seq, online);
+        copy.commit
+    }
+
+    fn add_usage(&mut self, bytes: usize) {
+        self.unacked += 1;
+        self.unacked_bytes += bytes;
+        if let Some(quota) = &self.store_quota {
+            quota.add(bytes);
+        }
+    }
+
+    /// Updates the gauges. They are shared by all sessions, so updates are batched while a client
+    /// is connected.
+    fn update_gauges(&mut self) {
+        let Self {
+            metrics,
+            unacked: unacked_count,
+            unacked_bytes,
+            reported,
+            ..
+        } = self;
+        let now = (*unacked_count, *unacked_bytes);
+        let (messages, bytes) = std::mem::replace(reported, now);
+        metrics
+            .queue_messages
+            .add(now.0.saturating_sub(messages) as u64);
+        metrics
+            .queue_messages
+            .sub(messages.saturating_sub(now.0) as u64);
+        metrics.queue_bytes.add(now.1.saturating_sub(bytes) as u64);
+        metrics.queue_bytes.sub(bytes.saturating_sub(now.1) as u64);
+    }
+
+    fn push_backlog(&mut self, entry: BacklogEntry) {
+        self.track_expiry(entry.expires_at());
+        self.unsent.push_back(entry);
+    }
+
+    fn track_expiry(&mut self, expires_at: Option<Instant>) {
+        let expiries = [self.next_expiry, expires_at];
+        self.next_expiry = expiries.into_iter().flatten().min();
+    }
+
+    /// Moves copies to the driver, QoS 1 and 2 first, and re-arms the wake-up. Returns whether more
+    /// copies should be loaded from the store.
+    pub(crate) fn pull(&mut self, pull: PullLimits, into: &mut VecDeque<MessageCopy>) -> bool {
+        (self.was_woken, self.was_woken_urgently) = (false, false);
+        self.update_gauges();
+        let mut pulled_bytes = 0;
+        for _ in 0..pull.window {
+            if pulled_bytes >= pull.bytes {
+                break;
+            }
+            let Some(copy) = self.unsent.pop_in_memory() else {
+                break;
+            };
+            pulled_bytes += copy.message.cost();
+            into.push_back(copy);
+        }
+        while pulled_bytes < pull.bytes {
+            let Some(copy) = self.qos0.pop_front() else {
+                break;
+            };
+            let bytes = copy.message.cost();
+            self.qos0_bytes -= bytes;
+            pulled_bytes += bytes;
+            self.reservation.release(&copy.message);
+            into.push_back(copy);
+        }
+        if self.qos0.is_empty() && self.qos0.capacity() > MAX_IDLE_COPIES {
+            self.qos0 = VecDeque::new();
+        }
+        self.check_caught_up();
+        !self.is_loading && self.unsent.range_to_load().is_some()
+    }
+
+    /// Sets the limits of the connected client.
+    pub(crate) fn set_receiver(&mut self, receiver: ReceiverLimits) {
+        self.receiver = Some(receiver);
+    }
+
+    /// Returns the limits of the connected client, if any.
+    pub(crate) fn receiver(&self) -> Option<ReceiverLimits> {
+        self.receiver
+    }
+
+    /// Returns the number of unacknowledged copies, or `None` if the client is offline or its
+    /// window is full.
+    pub(crate) fn load(&self) -> Option<usize> {
+        self.receiver
+            .filter(|receiver| self.unacked < receiver.window)
+            .map(|_| self.unacked)
+    }
+
+    /// Returns the number and size of the copies that are queued or in flight.
+    pub(super) fn backlog(&self) -> (usize, usize) {
+        let copies = self.qos0.len() + self.unacked + self.blocked.len();
+        (copies, self.qos0_bytes + self.unacked_bytes)
+    }
+
+    /// Returns whether a copy could be sent to the client immediately.
+    pub(crate) fn can_send_now(&self, qos: QoS, bytes: usize) -> bool {
+        match qos {
+            QoS::AtMostOnce => self.receiver.is_some() && self.has_room(qos, bytes),
+            QoS::AtLeastOnce | QoS::ExactlyOnce => {
+                self.load().is_some() && self.blocked.is_empty() && self.fits(bytes)
+            }
+        }
+    }
+
+    /// Returns whether a sender that can wait should add another copy. The queue is then at most
+    /// half full.
+    pub(crate) fn has_room(&self, qos: QoS, bytes: usize) -> bool {
+        match qos {
+            QoS::AtMostOnce => {
+                self.qos0.is_empty() || self.qos0_bytes + bytes <= self.qos0_backpressure_bytes()
+            }
+            QoS::AtLeastOnce | QoS::ExactlyOnce => {
+                let QueueLimits {
+                    messages,
+                    bytes: max_bytes,
+                    ..
+                } = self.limits;
+                self.unacked == 0
+                    || (self.unacked < messages / 2 && self.unacked_bytes + bytes <= max_bytes / 2)
+            }
+        }
+    }
+
+    /// Removes QoS 1 and 2 copies that were acknowledged, expired or too large. The flag is whether
+    /// PUBREC was received.
+    pub(crate) fn complete(&mut self, copies: &[(MessageCopy, bool)]) {
+        if self.client == ClientState::Ended {
+            return;
+        }
+        for (copy, pubrec_received) in copies {
+            self.remove(copy, *pubrec_received);
+        }
+        self.unblock();
+        self.check_caught_up();
+        self.update_gauges();
+    }
+
+    fn remove(&mut self, copy: &MessageCopy, pubrec_received: bool) {
+        self.release_usage(copy);
+        self.persister.delete_copy(copy, pubrec_received);
+    }
+
+    fn release_usage(&mut self, copy: &MessageCopy) {
+        self.reservation.release(&copy.message);
+        self.sub_usage(copy.message.cost());
+    }
+
+    fn sub_usage(&mut self, bytes: usize) {
+        self.unacked -= 1;
+        self.unacked_bytes -= bytes;
+        if let Some(quota) = &self.store_quota {
+            quota.sub(bytes);
+        }
+    }
+}
+
+fn reject(mut copy: MessageCopy) -> EnqueueResult {
+    if let Some(ticket) = copy.ticket.take() {
+        ticket.rejected();
+    }
+    EnqueueResult::Dropped
+}
+
+#[cfg(test)]
+mod tests;

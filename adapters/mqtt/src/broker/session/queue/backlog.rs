@@ -1,0 +1,204 @@
+//! The unsent QoS 1 and 2 copies of a session. A long durable queue keeps only its ends in memory.
+//!
+//! ```text
+//! client <- | front: in memory | stored: metadata only | back: in memory | <- publishers
+//! ```
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use tokio::time::Instant;
+
+use super::MessageCopy;
+use crate::broker::router::ContentLocation;
+
+/// Maximum size of one read from the store, unless a single copy is larger.
+const READ_BYTES: usize = 256 << 10;
+
+/// The in-memory metadata of a copy that was spilled to the store.
+#[derive(Debug, Clone)]
+pub(crate) struct StoredCopy {
+    pub(crate) seq: u64,
+    /// Size counted against the queue limit.
+    pub(crate) cost: usize,
+    /// Location of the message in the store.
+    pub(crate) content: ContentLocation,
+    pub(crate) expires_at: Option<Instant>,
+}
+
+impl StoredCopy {
+    /// Returns `None` if the message has not been written yet.
+    fn from_copy(copy: &MessageCopy) -> Option<Self> {
+        Some(Self {
+            seq: copy.seq,
+            cost: copy.message.cost(),
+            content: copy.message.stored()?,
+            expires_at: copy.message.expires_at(),
+        })
+    }
+}
+
+/// A queued copy, in memory or spilled to the store.
+#[derive(Debug)]
+pub(crate) enum BacklogEntry {
+    InMemory(MessageCopy),
+    Stored(StoredCopy),
+}
+
+impl BacklogEntry {
+    pub(super) fn expires_at(&self) -> Option<Instant> {
+        match self {
+            Self::InMemory(copy) => copy.message.expires_at(),
+            Self::Stored(copy) => copy.expires_at,
+        }
+    }
+
+    pub(crate) fn seq(&self) -> u64 {
+        match self {
+            Self::InMemory(copy) => copy.seq,
+            Self::Stored(copy) => copy.seq,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Backlog {
+    /// Number of copies kept in memory at each end.
+    cache: usize,
+    front: VecDeque<MessageCopy>,
+    stored: VecDeque<StoredCopy>,
+    back: VecDeque<MessageCopy>,
+}
+
+impl Backlog {
+    pub(super) const fn new(cache: usize) -> Self {
+        Self {
+            cache,
+            front: VecDeque::new(),
+            stored: VecDeque::new(),
+            back: VecDeque::new(),
+        }
+    }
+
+    /// Returns the backlog and leaves an empty one.
+    pub(super) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.cache))
+    }
+
+    pub(super) fn push_back(&mut self, entry: BacklogEntry) {
+        let all_in_memory = self.stored.is_empty() && self.back.is_empty();
+        match entry {
+            BacklogEntry::InMemory(copy) if all_in_memory && self.front.len() < self.cache => {
+                self.front.push_back(copy);
+            }
+            BacklogEntry::InMemory(copy) => self.back.push_back(copy),
+            BacklogEntry::Stored(copy) => {
+                // Older copies must stay ahead of it.
+                if self.stored.is_empty() {
+                    self.front.append(&mut self.back);
+                }
+                self.stored.push_back(copy);
+            }
+        }
+    }
+
+    pub(super) fn push_front(&mut self, copy: MessageCopy) {
+        self.front.push_front(copy);
+    }
+
+    /// Removes the next copy if it is in memory.
+    pub(super) fn pop_in_memory(&mut self) -> Option<MessageCopy> {
+        if self.front.is_empty() && self.stored.is_empty() {
+            std::mem::swap(&mut self.front, &mut self.back);
+        }
+        self.front.pop_front()
+    }
+
+    /// Removes the next entry.
+    pub(super) fn pop(&mut self) -> Option<BacklogEntry> {
+        let in_memory = self.pop_in_memory().map(BacklogEntry::InMemory);
+        in_memory.or_else(|| self.stored.pop_front().map(BacklogEntry::Stored))
+    }
+
+    /// Returns the sequence number of the next copy.
+    pub(super) fn next_seq(&self) -> Option<u64> {
+        let in_memory = self.front.front().map(|copy| copy.seq);
+        let stored = || self.stored.front().map(|copy| copy.seq);
+        in_memory
+            .or_else(stored)
+            .or_else(|| self.back.front().map(|copy| copy.seq))
+    }
+
+    /// Returns all entries in order.
+    pub(super) fn into_entries(self) -> impl Iterator<Item = BacklogEntry> {
+        let front = self.front.into_iter().map(BacklogEntry::InMemory);
+        let stored = self.stored.into_iter().map(BacklogEntry::Stored);
+        front
+            .chain(stored)
+            .chain(self.back.into_iter().map(BacklogEntry::InMemory))
+    }
+
+    pub(super) fn in_memory(&self) -> impl Iterator<Item = &MessageCopy> {
+        self.front.iter().chain(&self.back)
+    }
+
+    pub(super) fn in_memory_mut(&mut self) -> impl Iterator<Item = &mut MessageCopy> {
+        self.front.iter_mut().chain(&mut self.back)
+    }
+
+    /// Spills and returns the oldest copy of `back`, if `back` has more than `keep` copies and
+    /// `can_spill` allows it.
+    pub(super) fn spill(
+        &mut self,
+        keep: usize,
+        can_spill: impl FnOnce(&MessageCopy) -> bool,
+    ) -> Option<MessageCopy> {
+        let oldest = self.back.front().filter(|_| self.back.len() > keep)?;
+        let stored = StoredCopy::from_copy(oldest).filter(|_| can_spill(oldest))?;
+        self.stored.push_back(stored);
+        self.back.pop_front()
+    }
+
+    /// Spills and returns the newest copy of `front`, if `can_spill` allows it.
+    pub(super) fn spill_front(
+        &mut self,
+        can_spill: impl FnOnce(&MessageCopy) -> bool,
+    ) -> Option<MessageCopy> {
+        let last = self.front.back()?;
+        let stored = StoredCopy::from_copy(last).filter(|_| can_spill(last))?;
+        self.stored.push_front(stored);
+        self.front.pop_back()
+    }
+
+    /// Returns the sequence numbers to load next, or `None` if enough copies are in memory.
+    pub(super) fn range_to_load(&self) -> Option<RangeInclusive<u64>> {
+        if self.front.len() >= (self.cache / 2).max(1) {
+            return None;
+        }
+        let first = self.stored.front()?;
+        let (mut last, mut bytes) = (first.seq, first.cost);
+        for copy in self.stored.iter().take(self.cache).skip(1) {
+            bytes += copy.cost;
+            if bytes > READ_BYTES {
+                break;
+            }
+            last = copy.seq;
+        }
+        Some(first.seq..=last)
+    }
+
+    /// Removes the next spilled entry if its sequence number is at most `last`.
+    pub(super) fn pop_stored(&mut self, last: u64) -> Option<StoredCopy> {
+        self.stored.pop_front_if(|copy| copy.seq <= last)
+    }
+
+    /// Appends a loaded copy to `front`.
+    pub(super) fn push_loaded(&mut self, copy: MessageCopy) {
+        self.front.push_back(copy);
+    }
+
+    #[cfg(test)]
+    pub(super) fn sizes(&self) -> [usize; 3] {
+        [self.front.len(), self.stored.len(), self.back.len()]
+    }
+}

@@ -1,0 +1,291 @@
+//! Queue handling on restore, connect, disconnect and session end.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
+use crate::broker::router::ShareGroup;
+use crate::codec::QoS;
+use crate::state::OutboundWindow;
+
+impl OutboundQueue {
+    /// Restores the queue of an offline client. Each entry has a flag for whether PUBREC was
+    /// received.
+    ///
+    /// Copies below sequence number `sent` were in flight. After a crash that number is unknown,
+    /// and the first `window` copies are assumed to have been.
+    pub(crate) fn restore(
+        &mut self,
+        copies: Vec<(BacklogEntry, bool)>,
+        sent: Option<u64>,
+        window: usize,
+    ) {
+        self.client = ClientState::Offline;
+        self.metrics.sessions_offline.add(1);
+        let sent = sent.unwrap_or_else(|| {
+            let first_unsent = copies.get(window).or_else(|| copies.last());
+            first_unsent.map_or(0, |(copy, _)| {
+                copy.seq() + u64::from(copies.len() <= window)
+            })
+        });
+        self.next_seq = sent;
+        for (entry, pubrec_received) in copies {
+            self.next_seq = self.next_seq.max(entry.seq() + 1);
+            let mut copy = match entry {
+                BacklogEntry::InMemory(copy) => copy,
+                BacklogEntry::Stored(copy) => {
+                    self.add_usage(copy.cost);
+                    self.push_backlog(BacklogEntry::Stored(copy));
+                    continue;
+                }
+            };
+            copy.payload_reservation = self.reservation.force_reserve(&copy.message);
+            self.add_usage(copy.message.cost());
+            if pubrec_received || copy.seq < sent {
+                self.unfinished.push_back(InFlightCopy {
+                    packet_id: OutboundWindow::packet_id(copy.seq),
+                    copy,
+                    pubrec_received,
+                });
+            } else {
+                self.push_backlog(BacklogEntry::InMemory(copy));
+            }
+        }
+        self.update_gauges();
+    }
+
+    /// Starts a read from the store if one is needed, and returns the sequence numbers to load.
+    pub(crate) fn start_load(&mut self) -> Option<RangeInclusive<u64>> {
+        if self.is_loading || self.client != ClientState::Online {
+            return None;
+        }
+        let range = self.unsent.range_to_load();
+        self.is_loading = range.is_some();
+        range
+    }
+
+    /// Finishes a read from the store up to `last`. Drops copies that were missing or are no longer
+    /// `allowed`.
+    pub(crate) fn finish_load(
+        &mut self,
+        last: u64,
+        copies: Vec<MessageCopy>,
+        allowed: impl Fn(&MessageCopy) -> bool,
+    ) {
+        self.is_loading = false;
+        let mut copies = copies.into_iter().peekable();
+        while let Some(stored) = self.unsent.pop_stored(last) {
+            while copies.next_if(|copy| copy.seq < stored.seq).is_some() {}
+            match copies.next_if(|copy| copy.seq == stored.seq && allowed(copy)) {
+                Some(mut copy) => {
+                    copy.payload_reservation = self.reservation.force_reserve(&copy.message);
+                    self.unsent.push_loaded(copy);
+                }
+                None => {
+                    self.metrics.queue_dropped(self.limits.full).add(1);
+                    self.discard(BacklogEntry::Stored(stored));
+                }
+            }
+        }
+        self.unblock();
+        self.update_gauges();
+    }
+
+    /// Completes a restore by linking copies to their shared subscriptions. Returns the unsent
+    /// ones, which must go back to their groups.
+    #[must_use = "the copies must be returned to their groups"]
+    pub(crate) fn link_shared(
+        &mut self,
+        owner: impl Fn(&MessageCopy) -> Option<Arc<ShareGroup>>,
+    ) -> Vec<MessageCopy> {
+        for in_flight in &mut self.unfinished {
+            in_flight.copy.share = owner(&in_flight.copy);
+        }
+        for copy in self.unsent.in_memory_mut() {
+            copy.share = owner(copy);
+        }
+        let shared = self.take_shared();
+        self.spill();
+        self.update_gauges();
+        shared
+    }
+
+    /// Takes back the in-flight and unsent copies of a closed connection.
+    ///
+    /// Returns the copies from shared subscriptions that should be reassigned to other members.
+    #[must_use = "the copies must be returned to their groups"]
+    pub(crate) fn on_disconnect(
+        &mut self,
+        unfinished: VecDeque<InFlightCopy>,
+        unsent: VecDeque<MessageCopy>,
+    ) -> Vec<MessageCopy> {
+        if self.client != ClientState::Online {
+            return Vec::new();
+        }
+        self.client = ClientState::Offline;
+        self.receiver = None;
+        self.resume_publishers();
+        self.is_loading = false;
+        self.metrics.sessions_offline.add(1);
+        let mut shared = Vec::new();
+        for in_flight in unfinished {
+            let group = in_flight.copy.share.as_ref();
+            if group.is_some_and(|group| group.reassigns_on_disconnect(&in_flight.copy)) {
+                self.release_usage(&in_flight.copy);
+                shared.push(in_flight.copy);
+            } else {
+                self.unfinished.push_back(in_flight);
+            }
+        }
+        for mut copy in unsent.into_iter().rev() {
+            match copy.qos {
+                QoS::AtMostOnce if self.limits.qos0_offline => {
+                    copy.payload_reservation = self.reservation.force_reserve(&copy.message);
+                    self.qos0_bytes += copy.message.cost();
+                    self.qos0.push_front(copy);
+                }
+                QoS::AtMostOnce => self.metrics.qos0_offline.add(1),
+                QoS::AtLeastOnce | QoS::ExactlyOnce => {
+                    self.track_expiry(copy.message.expires_at());
+                    self.unsent.push_front(copy);
+                }
+            }
+        }
+        if !self.limits.qos0_offline {
+            self.metrics.qos0_offline.add(self.qos0.len() as u64);
+            for copy in std::mem::take(&mut self.qos0) {
+                self.reservation.release(&copy.message);
+            }
+            self.qos0_bytes = 0;
+        }
+        while self.qos0_bytes > self.limits.write_buffer_bytes && self.drop_oldest_qos0() {}
+        shared.append(&mut self.take_shared());
+        self.update_gauges();
+        shared
+    }
+
+    /// Removes the unsent copies from shared subscriptions. Their rows remain until the group
+    /// stores them again.
+    fn take_shared(&mut self) -> Vec<MessageCopy> {
+        let mut shared = Vec::new();
+        if self.unsent.in_memory().any(|copy| copy.share.is_some()) {
+            for entry in self.unsent.take().into_entries() {
+                match entry {
+                    BacklogEntry::InMemory(copy) if copy.share.is_some() => {
+                        self.release_usage(&copy);
+                        shared.push(copy);
+                    }
+                    entry => self.unsent.push_back(entry),
+                }
+            }
+            self.unblock();
+        }
+        shared
+    }
+
+    /// Returns the sequence number of the next copy.
+    pub(crate) fn next_seq(&self) -> u64 {
+        self.next_seq
+    }
+
+    pub(crate) fn start_at(&mut self, seq: u64) {
+        self.next_seq = seq;
+    }
+
+    /// Returns the first sequence number that was not sent to an offline client.
+    pub(crate) fn first_unsent_seq(&self) -> u64 {
+        let blocked = self.blocked.front().map(|(copy, _)| copy.seq);
+        let next = self.unsent.next_seq().or(blocked);
+        next.unwrap_or(self.next_seq)
+    }
+
+    /// Marks the client as online and returns the in-flight copies to resend, in order.
+    pub(crate) fn on_connect(&mut self) -> VecDeque<InFlightCopy> {
+        (self.was_woken, self.was_woken_urgently, self.stalled) = (false, false, false);
+        if self.client == ClientState::Offline {
+            self.client = ClientState::Online;
+            self.metrics.sessions_offline.sub(1);
+        }
+        std::mem::take(&mut self.unfinished)
+    }
+
+    /// Returns whether the session has ended or is about to.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.is_closing || self.client == ClientState::Ended
+    }
+
+    /// Empties and closes the queue when the session ends.
+    ///
+    /// Returns the copies to reassign within their shared subscriptions. These exclude QoS 2
+    /// messages that were already sent. [MQTT-4.8.2-5]
+    #[must_use = "the copies must be returned to their groups"]
+    pub(crate) fn close(&mut self) -> ClosedQueue {
+        if self.client == ClientState::Offline {
+            self.metrics.sessions_offline.sub(1);
+        }
+        self.client = ClientState::Ended;
+        self.receiver = None;
+        if let Some(quota) = self.store_quota.take() {
+            quota.sub(self.unacked_bytes);
+        }
+        (self.unacked, self.unacked_bytes, self.qos0_bytes) = (0, 0, 0);
+        self.update_gauges();
+        self.reservation.clear();
+        let mut closed = ClosedQueue {
+            reassigned: Vec::new(),
+            lost: Vec::new(),
+            blocked: std::mem::take(&mut self.blocked),
+        };
+        for in_flight in std::mem::take(&mut self.unfinished) {
+            let shared = in_flight.copy.share.as_ref();
+            let may_reassign = in_flight.copy.qos == QoS::AtLeastOnce;
+            if let Some(group) = shared.filter(|_| !may_reassign) {
+                closed.lost.push(Arc::clone(group));
+            }
+            if shared.is_some() && may_reassign {
+                closed.reassigned.push(in_flight.copy);
+            } else {
+                self.persister
+                    .delete_copy(&in_flight.copy, in_flight.pubrec_received);
+            }
+        }
+        for entry in self.unsent.take().into_entries() {
+            match entry {
+                BacklogEntry::InMemory(copy) if copy.share.is_some() => {
+                    closed.reassigned.push(copy)
+                }
+                BacklogEntry::InMemory(copy) => self.persister.delete_copy(&copy, false),
+                BacklogEntry::Stored(copy) => {
+                    self.persister.delete_stored_copy(copy.seq, copy.content)
+                }
+            }
+        }
+        for (copy, _) in &closed.blocked {
+            self.persister.delete_copy(copy, false);
+        }
+        self.qos0.clear();
+        closed
+    }
+}
+
+/// The remains of a closed queue that must be handled outside its lock.
+#[derive(Debug)]
+pub(crate) struct ClosedQueue {
+    reassigned: Vec<MessageCopy>,
+    /// The shared subscription of each copy that cannot be reassigned.
+    lost: Vec<Arc<ShareGroup>>,
+    /// Dropping these unblocks their publishers.
+    blocked: VecDeque<(MessageCopy, BlockedCopy)>,
+}
+
+impl ClosedQueue {
+    /// Returns the copies to reassign. Must not be called with the queue locked.
+    pub(crate) fn into_reassigned(self) -> Vec<MessageCopy> {
+        drop(self.blocked);
+        for group in self.lost {
+            group.count_lost();
+        }
+        self.reassigned
+    }
+}

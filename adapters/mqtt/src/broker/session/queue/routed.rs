@@ -1,0 +1,139 @@
+//! Queues copies that come from a route.
+//!
+//! Unlike a publishing client, a route can wait. A responsive subscriber applies backpressure to
+//! the route once its queue is half full, and loses nothing. An offline or stalled subscriber
+//! applies none: when its queue is full, the copy is rejected and stays with the route.
+
+use super::{ClientState, EnqueueResult, JournalToken, MessageCopy, OutboundQueue, PushResult};
+use crate::broker::router::{FanOutTracker, QueueOutcome, Recipient};
+use crate::codec::QoS;
+use crate::config::QueueFull;
+
+impl OutboundQueue {
+    /// Queues a routed copy and records the result in `tracker`.
+    pub(in crate::broker::session) fn push_routed(
+        &mut self,
+        mut copy: MessageCopy,
+        tracker: &FanOutTracker<'_>,
+        recipient: Recipient,
+        persistent: bool,
+    ) -> PushResult {
+        let (qos0, cost) = (copy.qos == QoS::AtMostOnce, copy.message.cost());
+        let offline = self.client != ClientState::Online;
+        let queues_offline = persistent && (!qos0 || self.limits.qos0_offline);
+        if self.has_ended() || (offline && !queues_offline) {
+            self.metrics
+                .qos0_offline
+                .add(u64::from(qos0 && !tracker.backpressure));
+            self.is_route_waiting = true;
+            return PushResult::DROPPED;
+        }
+        let placement = match qos0 {
+            false if persistent => QueueOutcome::Stored,
+            false if tracker.confirm => QueueOutcome::Confirming,
+            false | true => QueueOutcome::Sent,
+        };
+        let backpressure = tracker.backpressure || (!qos0 && self.limits.full == QueueFull::Block);
+        let congested = !self.has_room(copy.qos, cost);
+        let delays = congested && backpressure && self.is_responsive();
+        // The route does not retry a message that is queued for one of the session's subscriptions,
+        // so the copies for the others must fit too.
+        let follows_copy = tracker.last_queued.get() == Some(recipient);
+        let payload_reservation = loop {
+            // A copy that delays its route may exceed the queue limits, because the route's
+            // in-flight limit bounds the number of such copies.
+            let may_exceed_limits = delays && !self.is_overfull;
+            let admitted = if qos0 {
+                may_exceed_limits || !congested || self.fits_qos0(cost)
+            } else {
+                self.blocked.is_empty()
+                    && (follows_copy || !self.exceeds_store_quota(cost))
+                    && (follows_copy || may_exceed_limits || self.fits(cost))
+            };
+            if admitted
+                && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
+            {
+                break Some(payload_reservation);
+            }
+            let now = copy.message.received_at();
+            if qos0 || !((admitted && self.spill_one()) || self.drop_expired(now)) {
+                break None;
+            }
+        };
+        let evicts = match self.limits.full {
+            _ if qos0 => !backpressure,
+            QueueFull::DropNewest | QueueFull::Block => false,
+            QueueFull::DropOldest | QueueFull::DropOldestQos0First | QueueFull::EndSession => true,
+        };
+        if payload_reservation.is_none() && !evicts {
+            tracker.record(QueueOutcome::Full);
+            self.is_route_waiting = true;
+            return PushResult::DROPPED;
+        }
+        if placement == QueueOutcome::Confirming {
+            copy.ticket = Some(tracker.confirmation(recipient, delays));
+        } else if delays {
+            copy.ticket = Some(tracker.delay());
+        }
+        if self.stalled {
+            copy.mark_overdue();
+        }
+        let Some(payload_reservation) = payload_reservation else {
+            let pushed = self.push(copy, None);
+            tracker.record(match pushed.enqueued {
+                EnqueueResult::Queued | EnqueueResult::Congested => placement,
+                EnqueueResult::Dropped | EnqueueResult::EndSession => QueueOutcome::Dropped,
+            });
+            return pushed;
+        };
+        tracker.record(placement);
+        copy.payload_reservation = payload_reservation;
+        let commit = if qos0 {
+            self.qos0_bytes += cost;
+            self.qos0.push_back(copy);
+            JournalToken::COMMITTED
+        } else {
+            tracker.last_queued.set(Some(recipient));
+            self.append(copy)
+        };
+        self.pushed(
+            if congested {
+                EnqueueResult::Congested
+            } else {
+                EnqueueResult::Queued
+            },
+            commit,
+        )
+    }
+
+    /// Returns whether a client is connected and makes progress.
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.client == ClientState::Online && !self.stalled
+    }
+
+    /// Stops routes from waiting for this client until [`resume`](Self::resume).
+    pub(crate) fn stall(&mut self) {
+        // Each stall lets the route add another window of copies beyond the limits.
+        self.is_overfull |= self.unacked / 2 > self.limits.messages
+            || self.unacked_bytes / 2 > self.limits.bytes
+            || self.qos0_bytes / 2 > self.limits.write_buffer_bytes;
+        self.stalled = true;
+        let queued = self.unsent.in_memory_mut().chain(&mut self.qos0);
+        let sent = self.unfinished.iter_mut().map(|entry| &mut entry.copy);
+        queued.chain(sent).for_each(MessageCopy::mark_overdue);
+    }
+
+    /// Records that a stalled client makes progress again.
+    pub(crate) fn resume(&mut self) {
+        self.stalled = false;
+    }
+
+    /// Returns true, once, when the queue has space for a routed copy that it rejected.
+    pub(crate) fn take_room_for_routes(&mut self) -> bool {
+        let has_room = (self.is_route_waiting || self.is_overfull)
+            && self.has_room(QoS::AtMostOnce, 0)
+            && self.has_room(QoS::AtLeastOnce, 0);
+        self.is_overfull &= !has_room;
+        has_room && std::mem::take(&mut self.is_route_waiting)
+    }
+}

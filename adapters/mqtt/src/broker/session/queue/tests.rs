@@ -1,0 +1,462 @@
+//! Tests of the outbound queue's limits and overflow policies.
+
+use super::*;
+use crate::broker::router::{Message, test_message};
+use crate::broker::session::MemoryBudget;
+
+fn outbound(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
+    let metrics = Arc::new(ListenerMetrics::default());
+    let reservation = MemoryBudget::new(1 << 30).queue_reservation();
+    let persister = Persister::default();
+    let outbound = OutboundQueue::new(limits, Arc::clone(&metrics), reservation, persister);
+    (outbound, metrics)
+}
+
+fn copy(qos: QoS, topic: &str) -> MessageCopy {
+    MessageCopy::new(test_message(topic), qos)
+}
+
+fn push(outbound: &mut OutboundQueue, qos: QoS, topic: &str) -> EnqueueResult {
+    outbound.push(copy(qos, topic), None).enqueued
+}
+
+fn pull_topics(outbound: &mut OutboundQueue, window: usize) -> Vec<String> {
+    let mut pulled = VecDeque::new();
+    outbound.pull(
+        PullLimits {
+            bytes: usize::MAX,
+            window,
+        },
+        &mut pulled,
+    );
+    pulled
+        .iter()
+        .map(|copy| copy.message.topic().as_str().to_owned())
+        .collect()
+}
+
+#[test]
+fn overflow_drops_and_counts_the_newest() {
+    let limits = QueueLimits {
+        messages: 1000,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    for at in 0..1000 {
+        let pushed = push(&mut outbound, QoS::AtLeastOnce, &format!("t{at}"));
+        assert_ne!(pushed, EnqueueResult::Dropped);
+    }
+    assert_eq!(
+        push(&mut outbound, QoS::AtLeastOnce, "t1000"),
+        EnqueueResult::Dropped
+    );
+    assert_eq!(metrics.queue_dropped(QueueFull::DropNewest).get(), 1);
+    outbound.update_gauges();
+    assert_eq!(metrics.queue_messages.get(), 1000);
+    let pulled = pull_topics(&mut outbound, usize::MAX);
+    assert_eq!(
+        (pulled.len(), pulled[0].as_str(), pulled[999].as_str()),
+        (1000, "t0", "t999")
+    );
+}
+
+#[test]
+fn drop_oldest_spares_in_flight_copies() {
+    let limits = QueueLimits {
+        messages: 3,
+        full: QueueFull::DropOldest,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, _) = outbound(limits);
+    for topic in ["a", "b", "c"] {
+        push(&mut outbound, QoS::AtLeastOnce, topic);
+    }
+    assert_eq!(pull_topics(&mut outbound, 1), ["a"]);
+    push(&mut outbound, QoS::AtLeastOnce, "d");
+    assert_eq!(pull_topics(&mut outbound, 9), ["c", "d"]);
+    assert_eq!(
+        push(&mut outbound, QoS::AtLeastOnce, "e"),
+        EnqueueResult::Dropped
+    );
+}
+
+#[test]
+fn qos0_overflow_drops_the_oldest() {
+    let limits = QueueLimits {
+        write_buffer_bytes: 4096,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    for at in 0..200 {
+        push(&mut outbound, QoS::AtMostOnce, &format!("t{at}"));
+    }
+    assert!(outbound.qos0_bytes <= 4096);
+    let pulled = pull_topics(&mut outbound, 0);
+    assert_eq!(pulled.last().map(String::as_str), Some("t199"));
+    assert_eq!(metrics.qos0_dropped.get(), 200 - pulled.len() as u64);
+}
+
+#[test]
+fn exhausted_memory_budget_triggers_the_overflow_policy() {
+    let long = |initial: &str| format!("{initial}{}", "-".repeat(20_000));
+    for full in [
+        QueueFull::DropNewest,
+        QueueFull::DropOldest,
+        QueueFull::EndSession,
+        QueueFull::DropOldestQos0First,
+        QueueFull::Block,
+    ] {
+        let limits = QueueLimits {
+            full,
+            ..QueueLimits::default()
+        };
+        let metrics = Arc::new(ListenerMetrics::default());
+        // Two messages fit. A third would exceed an eighth of the free budget.
+        let budget = MemoryBudget::new(333_000);
+        let mut outbound = OutboundQueue::new(
+            limits,
+            Arc::clone(&metrics),
+            budget.queue_reservation(),
+            Persister::default(),
+        );
+        let initials = |outbound: &mut OutboundQueue, window| -> String {
+            pull_topics(outbound, window)
+                .iter()
+                .map(|topic| &topic[..1])
+                .collect()
+        };
+        push(&mut outbound, QoS::AtLeastOnce, &long("a"));
+        push(&mut outbound, QoS::AtLeastOnce, &long("b"));
+        let last = push(&mut outbound, QoS::AtLeastOnce, &long("c"));
+        assert_eq!(metrics.queue_dropped(full).get(), 1);
+        match full {
+            QueueFull::DropNewest | QueueFull::Block => assert_eq!(last, EnqueueResult::Dropped),
+            QueueFull::EndSession => assert_eq!(last, EnqueueResult::EndSession),
+            QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
+                assert_eq!(initials(&mut outbound, 9), "bc");
+            }
+        }
+        drop(outbound.close());
+        (outbound.client, outbound.is_closing) = (ClientState::Online, false);
+        for initial in ["x", "y", "z"] {
+            push(&mut outbound, QoS::AtMostOnce, &long(initial));
+        }
+        assert_eq!(metrics.qos0_dropped.get(), 1);
+        assert_eq!(initials(&mut outbound, 0), "yz");
+        let largest = crate::codec::Publish {
+            payload: vec![0; 240_000].into(),
+            ..Default::default()
+        };
+        let taken = budget
+            .queue_reservation()
+            .try_reserve(&Message::new(largest, Instant::now()));
+        assert!(taken.is_some(), "the whole budget was released");
+    }
+}
+
+#[test]
+fn full_send_window_blocks_only_qos1() {
+    let (mut outbound, _) = outbound(QueueLimits::default());
+    let first = outbound.push(copy(QoS::AtLeastOnce, "one"), None);
+    assert!(first.wake, "the first copy wakes the driver");
+    let second = outbound.push(copy(QoS::AtMostOnce, "zero"), None);
+    assert!(!second.wake, "the driver is already woken");
+    assert_eq!(pull_topics(&mut outbound, 0), ["zero"]);
+    assert!(!has_more(&outbound, 0));
+    assert!(has_more(&outbound, 1));
+    assert_eq!(pull_topics(&mut outbound, 1), ["one"]);
+}
+
+/// Returns whether another [`pull`](OutboundQueue::pull) with this window would return a copy.
+fn has_more(outbound: &OutboundQueue, window: usize) -> bool {
+    !outbound.qos0.is_empty() || (window > 0 && outbound.unsent.next_seq().is_some())
+}
+
+fn disconnect(outbound: &mut OutboundQueue) {
+    let shared = outbound.on_disconnect(VecDeque::new(), VecDeque::new());
+    assert!(shared.is_empty());
+}
+
+#[test]
+fn offline_qos0_is_dropped_or_evicted_first() {
+    let mut limits = QueueLimits {
+        messages: 3,
+        full: QueueFull::DropOldestQos0First,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    disconnect(&mut outbound);
+    let dropped = push(&mut outbound, QoS::AtMostOnce, "gone");
+    assert_eq!(
+        (dropped, metrics.qos0_offline.get()),
+        (EnqueueResult::Dropped, 1)
+    );
+    limits.qos0_offline = true;
+    let (mut outbound, metrics) = self::outbound(limits);
+    disconnect(&mut outbound);
+    for (qos, topic) in [
+        (QoS::AtLeastOnce, "a"),
+        (QoS::AtMostOnce, "0"),
+        (QoS::AtLeastOnce, "b"),
+        (QoS::ExactlyOnce, "c"),
+        (QoS::AtLeastOnce, "d"),
+    ] {
+        push(&mut outbound, qos, topic);
+    }
+    assert_eq!(metrics.qos0_dropped.get(), 1);
+    let policy = QueueFull::DropOldestQos0First;
+    assert_eq!(metrics.queue_dropped(policy).get(), 1);
+    outbound.on_connect();
+    assert_eq!(pull_topics(&mut outbound, 9), ["b", "c", "d"]);
+}
+
+#[test]
+fn in_flight_copies_survive_a_reconnect_in_order() {
+    let (mut outbound, metrics) = outbound(QueueLimits::default());
+    for topic in ["a", "b", "c", "d"] {
+        push(&mut outbound, QoS::ExactlyOnce, topic);
+    }
+    let mut taken = VecDeque::new();
+    let pull = PullLimits {
+        bytes: usize::MAX,
+        window: 3,
+    };
+    outbound.pull(pull, &mut taken);
+    let sent = taken.pop_front().unwrap();
+    let in_flight = VecDeque::from([InFlightCopy {
+        packet_id: crate::state::OutboundWindow::packet_id(sent.seq),
+        copy: sent,
+        pubrec_received: true,
+    }]);
+    assert!(outbound.on_disconnect(in_flight, taken).is_empty());
+    assert_eq!((metrics.sessions_offline.get(), outbound.unacked), (1, 4));
+    let in_flight = outbound.on_connect();
+    assert!(in_flight.len() == 1 && in_flight[0].pubrec_received);
+    assert_eq!(pull_topics(&mut outbound, 9), ["b", "c", "d"]);
+    assert_eq!(metrics.sessions_offline.get(), 0);
+}
+
+/// While the client is online, only the memory budget evicts QoS 0 copies; the queue limit does
+/// not.
+#[test]
+fn exhausted_memory_budget_evicts_qos0_first() {
+    let limits = QueueLimits {
+        messages: 2,
+        full: QueueFull::DropOldestQos0First,
+        ..QueueLimits::default()
+    };
+    let metrics = Arc::new(ListenerMetrics::default());
+    // Two large messages fit.
+    let budget = MemoryBudget::new(333_000);
+    let reservation = budget.queue_reservation();
+    let mut outbound = OutboundQueue::new(
+        limits,
+        Arc::clone(&metrics),
+        reservation,
+        Persister::default(),
+    );
+    let long = |initial: &str| format!("{initial}{}", "-".repeat(20_000));
+    push(&mut outbound, QoS::AtMostOnce, &long("x"));
+    push(&mut outbound, QoS::AtLeastOnce, &long("a"));
+    push(&mut outbound, QoS::AtLeastOnce, &long("b"));
+    assert_eq!(metrics.qos0_dropped.get(), 1);
+    outbound.update_gauges();
+    assert_eq!(metrics.queue_messages.get(), 2);
+    push(&mut outbound, QoS::AtMostOnce, "y");
+    push(&mut outbound, QoS::AtLeastOnce, "c");
+    assert_eq!(metrics.queue_dropped(limits.full).get(), 1);
+    let left = pull_topics(&mut outbound, 9);
+    let left: String = left.iter().map(|topic| &topic[..1]).collect();
+    assert_eq!(left, "bcy");
+}
+
+#[test]
+fn blocked_publishers_are_unblocked_in_order() {
+    let limits = QueueLimits {
+        messages: 2,
+        full: QueueFull::Block,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    let cx = std::task::Context::from_waker(std::task::Waker::noop());
+    let cx = &mut { cx };
+    let block = |outbound: &mut OutboundQueue, topic: &str| {
+        let blocked_slot = BlockedPublishSlot::new();
+        outbound.push(copy(QoS::AtLeastOnce, topic), Some(&blocked_slot));
+        blocked_slot.into_inner()
+    };
+    let complete = |outbound: &mut OutboundQueue, topic| {
+        outbound.complete(&[(copy(QoS::AtLeastOnce, topic), false)]);
+    };
+    assert!(block(&mut outbound, "a").is_none() && block(&mut outbound, "b").is_none());
+    assert_eq!(pull_topics(&mut outbound, 9), ["a", "b"]);
+    let c = block(&mut outbound, "c").unwrap();
+    let d = block(&mut outbound, "d").unwrap();
+    let without_slot = push(&mut outbound, QoS::AtLeastOnce, "e");
+    assert_eq!(without_slot, EnqueueResult::Dropped);
+    assert!(
+        block(&mut outbound, "f").is_none(),
+        "blocked copies are bounded by the queue limit"
+    );
+    assert!(c.poll_unblocked(cx).is_pending());
+    complete(&mut outbound, "a");
+    assert!(c.poll_unblocked(cx).is_ready() && d.poll_unblocked(cx).is_pending());
+    assert_eq!(pull_topics(&mut outbound, 9), ["c"]);
+    assert_eq!(d.abandon(), 1);
+    let g = block(&mut outbound, "g").unwrap();
+    complete(&mut outbound, "b");
+    assert_eq!(pull_topics(&mut outbound, 9), ["g"]);
+    assert!(g.poll_unblocked(cx).is_ready());
+    assert_eq!(metrics.queue_dropped(QueueFull::Block).get(), 3);
+}
+
+#[test]
+fn expired_messages_make_room() {
+    use crate::codec::{Publish, TopicName};
+    let limits = QueueLimits {
+        messages: 3,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    let start = Instant::now();
+    let at = |topic: &str, secs: u64, expiry| {
+        let mut publish = Publish {
+            qos: QoS::AtLeastOnce,
+            topic: TopicName::parse(topic).unwrap(),
+            ..Publish::default()
+        };
+        publish.properties.message.message_expiry_secs = expiry;
+        let now = start + std::time::Duration::from_secs(secs);
+        MessageCopy {
+            message: Arc::new(Message::new(publish, now)),
+            ..copy(QoS::AtLeastOnce, topic)
+        }
+    };
+    outbound.push(at("sent", 0, Some(5)), None);
+    assert_eq!(pull_topics(&mut outbound, 1), ["sent"]);
+    outbound.push(at("short", 0, Some(5)), None);
+    outbound.push(at("long", 0, Some(50)), None);
+    let early = outbound.push(at("early", 4, None), None);
+    assert_eq!(early.enqueued, EnqueueResult::Dropped);
+    let late = outbound.push(at("late", 5, None), None);
+    assert_ne!(late.enqueued, EnqueueResult::Dropped);
+    assert_eq!(pull_topics(&mut outbound, 9), ["long", "late"]);
+    outbound.update_gauges();
+    assert_eq!(
+        (metrics.expired.get(), metrics.queue_messages.get()),
+        (1, 3)
+    );
+}
+
+#[test]
+fn unsent_qos0_copies_are_requeued_on_disconnect() {
+    let limits = QueueLimits {
+        qos0_offline: true,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = outbound(limits);
+    for topic in ["a", "b", "c"] {
+        push(&mut outbound, QoS::AtMostOnce, topic);
+    }
+    let mut taken = VecDeque::new();
+    let pull = PullLimits {
+        bytes: 1,
+        window: 0,
+    };
+    outbound.pull(pull, &mut taken);
+    assert_eq!(taken.len(), 1);
+    assert!(outbound.on_disconnect(VecDeque::new(), taken).is_empty());
+    outbound.on_connect();
+    assert_eq!(pull_topics(&mut outbound, 0), ["a", "b", "c"]);
+    assert_eq!(metrics.qos0_offline.get(), 0);
+}
+
+const QUEUE_ID: crate::broker::store::keys::QueueId =
+    crate::broker::store::keys::QueueId::Session(crate::broker::store::keys::StoredKey([1; 16]));
+
+/// Returns a durable queue whose copies commit immediately.
+fn durable_queue(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
+    let metrics = Arc::new(ListenerMetrics::default());
+    let persister = Persister::new(
+        Arc::new(crate::broker::session::NoopJournal),
+        Some(QUEUE_ID),
+    );
+    let reservation = MemoryBudget::new(1 << 30).queue_reservation();
+    let outbound = OutboundQueue::new(limits, Arc::clone(&metrics), reservation, persister);
+    (outbound, metrics)
+}
+
+/// Returns a stored copy whose topic is its sequence number.
+fn stored_copy(seq: u64) -> MessageCopy {
+    let copy = copy(QoS::AtLeastOnce, &seq.to_string());
+    copy.message
+        .store_as(|| crate::broker::router::ContentLocation::Inline);
+    MessageCopy {
+        seq,
+        queue_id: Some(QUEUE_ID),
+        stored_seq: seq,
+        ..copy
+    }
+}
+
+#[test]
+fn long_queue_spills_its_middle_to_the_store() {
+    let limits = QueueLimits {
+        messages: 300,
+        full: QueueFull::DropOldest,
+        ..QueueLimits::default()
+    };
+    let (mut outbound, metrics) = durable_queue(limits);
+    disconnect(&mut outbound);
+    for seq in 0..310 {
+        outbound.push(stored_copy(seq), None);
+    }
+    assert_eq!(outbound.unsent.sizes(), [54, 246, 0]);
+    outbound.on_connect();
+    let pulled = pull_topics(&mut outbound, usize::MAX);
+    assert_eq!((pulled.len(), pulled[0].as_str()), (54, "10"));
+    let range = outbound.start_load().unwrap();
+    assert_eq!(range, 64..=127);
+    assert!(outbound.start_load().is_none(), "a read is in progress");
+    // One row is corrupt and one message is no longer authorized.
+    let read = range
+        .clone()
+        .filter(|seq| *seq != 70)
+        .map(stored_copy)
+        .collect();
+    outbound.finish_load(*range.end(), read, |copy| copy.seq != 80);
+    let pulled = pull_topics(&mut outbound, usize::MAX);
+    let rest = range.filter(|seq| ![70, 80].contains(seq));
+    assert_eq!(pulled, rest.map(|seq| seq.to_string()).collect::<Vec<_>>());
+    assert_eq!(metrics.queue_dropped(limits.full).get(), 12);
+    outbound.update_gauges();
+    assert_eq!(metrics.queue_messages.get(), 298);
+}
+
+#[test]
+fn spilling_during_a_read_preserves_order() {
+    let (mut outbound, metrics) = durable_queue(QueueLimits::default());
+    disconnect(&mut outbound);
+    for seq in 0..200 {
+        outbound.push(stored_copy(seq), None);
+    }
+    outbound.on_connect();
+    let mut pulled = Vec::new();
+    // Alternate the window so that `front` has varying lengths during the reads.
+    for window in [40, 10].into_iter().cycle() {
+        if pulled.len() == 200 {
+            break;
+        }
+        pulled.extend(pull_topics(&mut outbound, window));
+        let range = outbound.start_load();
+        while outbound.spill_one() {}
+        if let Some(range) = range {
+            let read = range.clone().map(stored_copy).collect();
+            outbound.finish_load(*range.end(), read, |_| true);
+        }
+    }
+    let all: Vec<_> = (0..200).map(|seq| seq.to_string()).collect();
+    assert_eq!(pulled, all);
+    outbound.update_gauges();
+    assert_eq!(metrics.queue_messages.get(), 200, "none is lost");
+}

@@ -1,0 +1,530 @@
+//! The session table: all online and offline sessions, and their expiry.
+//!
+//! ```text
+//!         acquire                      release, expiry > 0
+//! none ------------>  online  ------------------------------> offline
+//!                     ^   |                                   | |
+//!                     |   +--- release, expiry 0 ---> none <--+ | expiry, clean start, full queue
+//!                     +----------------------- acquire ---------+
+//! ```
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+use tracing::debug;
+use weida_bridge::adapter::ClientSession;
+
+use super::deadlines::Deadlines;
+use super::key::{BuildIdentityHasher, TableKey};
+use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
+use super::{
+    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Session, SessionSlot, SessionSlots,
+    view,
+};
+use crate::broker::router::return_to_groups;
+use crate::broker::store::StoredSession;
+use crate::broker::store::keys::StoredKey;
+
+const SHARDS: usize = 16;
+
+/// All sessions of the adapter.
+#[derive(Debug)]
+pub(crate) struct SessionTable {
+    pub(super) shards: [Mutex<Entries>; SHARDS],
+    pub(super) deadlines: Arc<Deadlines>,
+    journal: Arc<dyn Journal>,
+    /// The stored queues whose session rows are lost, until their clients connect.
+    pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
+    /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
+    pub(crate) stores_all_wills: bool,
+    pub(super) max_per_principal: AtomicUsize,
+    pub(super) takeovers_per_minute: usize,
+    /// How long a takeover waits for the existing connection to release the session.
+    pub(super) takeover_timeout: Duration,
+}
+
+pub(super) type Entries = HashMap<TableKey, SessionEntry, BuildIdentityHasher>;
+
+#[derive(Debug)]
+pub(super) struct SessionEntry {
+    pub(super) session: Arc<Session>,
+    pub(super) state: SessionState,
+    pub(super) takeovers: VecDeque<Instant>,
+    pub(super) slot: SessionSlot,
+}
+
+#[derive(Debug)]
+pub(super) enum SessionState {
+    Online(Arc<ConnectionHandle>),
+    Offline(OfflineDeadlines),
+}
+
+impl SessionState {
+    pub(super) fn into_offline(self) -> Option<OfflineDeadlines> {
+        match self {
+            Self::Online(_) => None,
+            Self::Offline(offline) => Some(offline),
+        }
+    }
+}
+
+/// The deadlines of an offline session.
+#[derive(Debug)]
+pub(super) struct OfflineDeadlines {
+    /// `None` if the session never expires.
+    expires_at: Option<Instant>,
+    will: Option<(Instant, PendingWill)>,
+}
+
+impl OfflineDeadlines {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let will = self.will.as_ref().map(|(at, _)| *at);
+        self.expires_at.into_iter().chain(will).min()
+    }
+
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+/// A session that was removed from the table. Call [`finish`](Self::finish) outside the table's
+/// locks.
+#[derive(Debug)]
+pub(super) struct EndedSession {
+    session: Arc<Session>,
+    will: Option<PendingWill>,
+    /// Commits when the session's rows are deleted.
+    deleted: JournalToken,
+}
+
+impl EndedSession {
+    /// Publishes the pending will and returns the token for the session's deletion. Call it in the
+    /// same atomic batch as the removal.
+    pub(super) fn finish(self) -> JournalToken {
+        if let Some(will) = self.will {
+            will.publish();
+        }
+        self.deleted
+    }
+
+    /// Returns the sequence number after the session's last copy.
+    pub(super) fn next_seq(&self) -> u64 {
+        self.session.outbound().next_seq()
+    }
+}
+
+impl SessionTable {
+    pub(crate) fn new(limits: &crate::config::Limits, journal: Arc<dyn Journal>) -> Self {
+        Self {
+            shards: Default::default(),
+            deadlines: Arc::default(),
+            ownerless: Mutex::default(),
+            stores_all_wills: false,
+            journal,
+            max_per_principal: limits.max_sessions_per_principal.get().into(),
+            takeovers_per_minute: limits.takeovers_per_minute.get(),
+            takeover_timeout: Duration::from_secs(5),
+        }
+    }
+
+    /// Applies new limits. Existing sessions are not affected.
+    pub(crate) fn set_limits(&self, limits: &crate::config::Limits) {
+        let per_principal = limits.max_sessions_per_principal.get();
+        self.max_per_principal
+            .store(per_principal, Ordering::Relaxed);
+    }
+
+    /// Returns all sessions, online and offline.
+    pub(crate) fn all(&self) -> Vec<Arc<Session>> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.lock();
+            all.extend(shard.values().map(|entry| Arc::clone(&entry.session)));
+        }
+        all
+    }
+
+    /// Returns whether a session with this key exists.
+    pub(crate) fn contains(&self, key: &TableKey) -> bool {
+        self.shard(key).contains_key(key)
+    }
+
+    /// Returns the journal that persists sessions.
+    pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
+        &self.journal
+    }
+
+    /// Returns the number of sessions, online and offline.
+    pub(crate) fn len(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().len()).sum()
+    }
+
+    /// Expires sessions and publishes delayed wills. Never returns.
+    pub(crate) async fn run_deadlines(&self) {
+        loop {
+            let (number, key) = self.deadlines.next().await;
+            self.on_due(number, &key);
+            // Many sessions may expire at once; do not starve other tasks.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn on_due(&self, number: u64, key: &TableKey) {
+        let now = Instant::now();
+        let _batch = self.journal.atomic_batch();
+        let mut shard = self.shard(key);
+        let Some(entry) = shard.get_mut(key) else {
+            return;
+        };
+        let SessionState::Offline(offline) = &mut entry.state else {
+            return;
+        };
+        if entry.session.number() != number {
+            return;
+        }
+        if offline.is_expired(now) || entry.session.has_ended() {
+            let ended = self.remove_session(&mut shard, key);
+            drop(shard);
+            if let Some(ended) = ended {
+                debug!(claimed_id = ?key.client_id, "session expired");
+                ended.finish();
+            }
+            return;
+        }
+        let will = offline.will.take_if(|(at, _)| *at <= now);
+        if let Some(at) = offline.next_deadline() {
+            self.deadlines.set(at, number, key.clone());
+        }
+        let session = Arc::clone(&entry.session);
+        drop(shard);
+        if let Some((_, will)) = will {
+            session.persister().save_will(None);
+            will.publish();
+        }
+    }
+
+    /// Processes the deadlines that passed while the process was stopped.
+    pub(crate) fn process_overdue_deadlines(&self) {
+        while let Some((number, key)) = self.deadlines.pop_due(Instant::now()) {
+            self.on_due(number, &key);
+        }
+    }
+
+    /// Inserts an offline session from the store, ignoring the session limits. Ends it instead if
+    /// its key is taken.
+    pub(crate) fn restore(
+        &self,
+        session: Arc<Session>,
+        slots: &Arc<SessionSlots>,
+        expires_at: Option<Instant>,
+        will: Option<(Instant, PendingWill)>,
+    ) {
+        session.set_persistent(true);
+        let key = session.table_key.clone();
+        let will = will.map(|(at, will)| (at, will.counted()));
+        let offline = OfflineDeadlines { expires_at, will };
+        let next = offline.next_deadline();
+        let login = session.login();
+        let slot =
+            login.and_then(|login| slots.acquire(login.identity.principal(), usize::MAX, true));
+        let mut shard = self.shard(&key);
+        let Some(slot) = slot.filter(|_| !shard.contains_key(&key)) else {
+            drop(shard);
+            session.end();
+            return;
+        };
+        if let Some(at) = next {
+            self.deadlines.set(at, session.number(), key.clone());
+        }
+        let entry = SessionEntry {
+            session,
+            state: SessionState::Offline(offline),
+            takeovers: VecDeque::new(),
+            slot,
+        };
+        shard.insert(key, entry);
+    }
+
+    /// Ends an offline session and then removes it, both under the shard lock.
+    ///
+    /// The caller must hold an atomic batch, which is acquired before the shard lock.
+    pub(super) fn remove_session(
+        &self,
+        shard: &mut Entries,
+        key: &TableKey,
+    ) -> Option<EndedSession> {
+        let deleted = shard.get(key)?.session.end();
+        let SessionEntry { session, state, .. } = shard.remove(key)?;
+        let will = match state {
+            SessionState::Online(_) => None,
+            SessionState::Offline(offline) => {
+                if let Some(at) = offline.next_deadline() {
+                    self.deadlines.clear(at, session.number());
+                }
+                offline.will.map(|(_, will)| will)
+            }
+        };
+        Some(EndedSession {
+            session,
+            will,
+            deleted,
+        })
+    }
+
+    /// Detaches a connection from its session, which then ends or goes offline.
+    pub(super) fn release(
+        &self,
+        key: &TableKey,
+        client_handle: &Arc<ConnectionHandle>,
+        mut on_disconnect: DisconnectPolicy,
+    ) {
+        let session = client_handle.session();
+        let batch = session.journal().atomic_batch();
+        let pending_will = |will| PendingWill::new(Arc::clone(client_handle), will);
+        if session.has_ended() {
+            on_disconnect.expiry_secs = 0;
+        }
+        // Needed only if the driver never ran. Otherwise it has already done this.
+        let shared = session
+            .outbound()
+            .on_disconnect(VecDeque::new(), VecDeque::new());
+        return_to_groups(shared);
+        let due = on_disconnect.take_immediate_will().map(pending_will);
+        if on_disconnect.expiry_secs == 0 {
+            session.end();
+            let mut shard = self.shard(key);
+            if shard
+                .get(key)
+                .is_some_and(|entry| entry.session.number() == session.number())
+            {
+                // A connection that is taking over has already copied the takeover history.
+                shard.remove(key);
+            }
+        } else {
+            let now = Instant::now();
+            let delay = on_disconnect.will_delay();
+            let will = on_disconnect
+                .will
+                .take()
+                .filter(|_| !on_disconnect.keep_will_stored);
+            if will.is_none() && !on_disconnect.keep_will_stored {
+                session.persister().save_will(None);
+            }
+            let offline = OfflineDeadlines {
+                expires_at: on_disconnect.expiry().map(|expiry| now + expiry),
+                will: will
+                    .map(|will| (now + delay, pending_will(will_to_publish(*will)).counted())),
+            };
+            self.set_offline(key, client_handle, offline, on_disconnect.expiry_secs);
+        }
+        if let Some(will) = due {
+            will.publish();
+        }
+        drop(batch);
+        client_handle.released().cancel();
+    }
+
+    /// Marks the session as offline and schedules its deadlines.
+    fn set_offline(
+        &self,
+        key: &TableKey,
+        client_handle: &ConnectionHandle,
+        offline: OfflineDeadlines,
+        expiry_secs: u32,
+    ) {
+        let (session, now) = (client_handle.session(), Instant::now());
+        session.set_persistent(true);
+        session.stall();
+        let mut next = offline.next_deadline();
+        let mut shard = self.shard(key);
+        let outbound = session.outbound();
+        if outbound.has_ended() {
+            // The queue just overflowed and the session's record is deleted. Let the deadline task
+            // end it.
+            next = Some(now);
+        } else {
+            let disconnected = Some((now, outbound.first_unsent_seq()));
+            session
+                .persister()
+                .save_session(&client_handle.session_record(expiry_secs, disconnected));
+        }
+        drop(outbound);
+        if let Some(entry) = shard.get_mut(key) {
+            entry.state = SessionState::Offline(offline);
+            if let Some(at) = next {
+                self.deadlines.set(at, session.number(), key.clone());
+            }
+        }
+    }
+
+    /// Detaches a connection that resumed a session but was then refused, and restores the previous
+    /// deadlines.
+    pub(super) fn roll_back(
+        &self,
+        key: &TableKey,
+        client_handle: &Arc<ConnectionHandle>,
+        previous_deadlines: OfflineDeadlines,
+    ) {
+        let session = client_handle.session();
+        let batch = session.journal().atomic_batch();
+        return_to_groups(
+            session
+                .outbound()
+                .on_disconnect(VecDeque::new(), VecDeque::new()),
+        );
+        let now = Instant::now();
+        // A deadline that has passed in the meantime fires immediately, also after a restart.
+        let secs_until = |at: Instant| {
+            let millis = at.saturating_duration_since(now).as_millis();
+            u32::try_from(millis.div_ceil(1000))
+                .unwrap_or(NEVER_EXPIRES)
+                .max(1)
+        };
+        let will = previous_deadlines.will.as_ref();
+        let will = will.map(|(at, will)| will.to_will(secs_until(*at)));
+        session.persister().save_will(will.as_ref());
+        let expiry_secs = previous_deadlines
+            .expires_at
+            .map_or(NEVER_EXPIRES, secs_until);
+        self.set_offline(key, client_handle, previous_deadlines, expiry_secs);
+        drop(batch);
+        client_handle.released().cancel();
+    }
+
+    /// Closes all connections.
+    pub(crate) fn close_connections(&self, reason: DisconnectRequest) {
+        self.close_matching(reason, |_| true);
+    }
+
+    /// Closes the connections of one listener.
+    pub(crate) fn close_listener_connections(&self, listener: &str) {
+        self.close_matching(DisconnectRequest::Shutdown, |connection| {
+            &*connection.session_ref().listener == listener
+        });
+    }
+
+    fn close_matching(
+        &self,
+        reason: DisconnectRequest,
+        predicate: impl Fn(&ConnectionHandle) -> bool,
+    ) {
+        for shard in &self.shards {
+            for entry in shard.lock().values() {
+                if let SessionState::Online(client_handle) = &entry.state
+                    && predicate(client_handle)
+                {
+                    client_handle.close(reason);
+                }
+            }
+        }
+    }
+
+    /// Returns all sessions for the admin API.
+    pub(crate) fn list(&self) -> Vec<ClientSession> {
+        let mut all = Vec::with_capacity(self.len());
+        for shard in &self.shards {
+            let snapshot: Vec<_> = shard
+                .lock()
+                .values()
+                .map(|entry| {
+                    let client_handle = match &entry.state {
+                        SessionState::Online(client_handle) => Some(Arc::clone(client_handle)),
+                        SessionState::Offline(_) => None,
+                    };
+                    (Arc::clone(&entry.session), client_handle)
+                })
+                .collect();
+            // Build the views outside the lock so that logins are not delayed.
+            let sessions = snapshot.iter();
+            all.extend(
+                sessions
+                    .map(|(session, client)| view::to_client_session(session, client.as_deref())),
+            );
+        }
+        all
+    }
+
+    /// Returns the topic filters of the session with this number.
+    pub(crate) fn subscriptions(&self, number: u64) -> Vec<String> {
+        let session = self.shards.iter().find_map(|shard| {
+            let shard = shard.lock();
+            let mut sessions = shard.values().map(|entry| &entry.session);
+            sessions.find(|session| session.number() == number).cloned()
+        });
+        session.map_or_else(Vec::new, |session| session.subscriptions().to_strings())
+    }
+
+    /// Disconnects the session with this number, and also deletes it if `purged` is set. Returns
+    /// whether that changed anything.
+    pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
+        let mut killed = false;
+        for shard in &self.shards {
+            let _batch = self.journal.atomic_batch();
+            let mut shard = shard.lock();
+            let found = shard
+                .iter()
+                .filter(|(_, entry)| entry.session.number() == number);
+            let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
+            let mut ended = Vec::new();
+            for key in &keys {
+                match shard.get(key).map(|entry| &entry.state) {
+                    Some(SessionState::Online(client_handle)) => {
+                        client_handle.close(DisconnectRequest::Killed { purged })
+                    }
+                    Some(SessionState::Offline(_)) if purged => {
+                        ended.extend(self.remove_session(&mut shard, key))
+                    }
+                    Some(SessionState::Offline(_)) | None => continue,
+                }
+                killed = true;
+            }
+            drop(shard);
+            for ended in ended {
+                ended.finish();
+            }
+        }
+        killed
+    }
+
+    /// Ends non-durable sessions at shutdown and publishes their wills. Durable sessions stay in
+    /// the store.
+    pub(crate) fn end_all(&self) {
+        for shard in &self.shards {
+            let (mut ended, mut wills) = (Vec::new(), Vec::new());
+            let _batch = self.journal.atomic_batch();
+            let mut shard = shard.lock();
+            let mut transient = Vec::new();
+            for (key, entry) in &mut *shard {
+                let SessionState::Offline(offline) = &mut entry.state else {
+                    continue;
+                };
+                if !entry.session.persister().is_durable() {
+                    transient.push(key.clone());
+                } else if let Some((_, will)) =
+                    offline.will.take_if(|(_, will)| will.is_due_on_shutdown())
+                {
+                    wills.push((Arc::clone(&entry.session), will));
+                }
+            }
+            for key in &transient {
+                ended.extend(self.remove_session(&mut shard, key));
+            }
+            drop(shard);
+            for ended in ended {
+                ended.finish();
+            }
+            for (session, will) in wills {
+                session.persister().save_will(None);
+                will.publish();
+            }
+        }
+    }
+
+    pub(super) fn shard(&self, key: &TableKey) -> MutexGuard<'_, Entries> {
+        self.shards[key.shard(SHARDS)].lock()
+    }
+}

@@ -1,0 +1,537 @@
+//! Loads the MQTT state from the store. Unreadable rows are quarantined and do not affect other
+//! rows.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+use tracing::{info, warn};
+use weida_bridge::store::StoreClock;
+use weida_bridge::store::{Batch, KeyRange, Write, key_hash};
+use weida_bridge::{Store, StoreError};
+
+use super::batch::BodyRefCounts;
+use super::brokers::broker_of;
+use super::keys::{self, QueueId, StoredKey, Table};
+use super::read_queue::{decode_message, load_message};
+use super::rows::{
+    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, ReceivedRow,
+    SessionRow, WillRow, decode_row, encode_row,
+};
+use super::writer::{StoreWriter, is_out_of_space};
+use crate::broker::cluster::ExchangeId;
+use crate::broker::router::{ContentLocation, Message};
+use crate::broker::session::{
+    BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy, StoredPacketId,
+};
+use crate::codec::{Publish, QoS, SubscriptionId};
+
+/// Rows per scan. A row can be as large as a message.
+const PAGE_ROWS: usize = 128;
+/// Missing spare copies per write.
+const SPARES_PER_BATCH: usize = 1024;
+
+/// The MQTT state that was read from a store.
+#[derive(Debug)]
+pub(crate) struct LoadedStore {
+    pub(crate) writer: Arc<StoreWriter>,
+    pub(crate) bodies: BodyRefCounts,
+    pub(crate) loaded: LoadedState,
+}
+
+/// The loaded sessions, shared subscription queues and retained messages.
+#[derive(Debug, Default)]
+pub(crate) struct LoadedState {
+    pub(crate) sessions: Vec<StoredSession>,
+    /// Client sessions with remote brokers.
+    pub(crate) brokers: Vec<StoredSession>,
+    /// The queues whose session rows are lost. Their `row` is a placeholder.
+    pub(crate) ownerless: HashMap<StoredKey, StoredSession>,
+    /// Queued messages by shared subscription.
+    pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    /// Retained messages by the hash of their listener group.
+    pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
+    /// QoS 2 messages from other shards that may be sent again.
+    pub(crate) exchanges: Vec<ExchangeId>,
+}
+
+/// A retained message, and the client that published it.
+pub(crate) type StoredRetained = (Arc<Message>, Option<Box<PublisherRow<'static>>>);
+
+/// A session as loaded from the store.
+#[derive(Debug)]
+pub(crate) struct StoredSession {
+    pub(crate) key: StoredKey,
+    pub(crate) row: SessionRow<'static>,
+    /// Disconnect time in milliseconds since the Unix epoch.
+    pub(crate) left_at: u64,
+    pub(crate) filters: Vec<FilterRow>,
+    pub(crate) received: Vec<StoredPacketId>,
+    /// Queued copies in order, each with whether PUBREC was received.
+    pub(crate) copies: Vec<(BacklogEntry, bool)>,
+    /// The originating shared subscription of copies, by sequence number.
+    pub(crate) shares: HashMap<u64, StoredKey>,
+    pub(crate) will: Option<WillRow<'static>>,
+}
+
+impl StoredSession {
+    fn new(key: StoredKey, row: SessionRow<'static>, left_at: u64) -> Self {
+        Self {
+            key,
+            row,
+            left_at,
+            filters: Vec::new(),
+            received: Vec::new(),
+            copies: Vec::new(),
+            shares: HashMap::new(),
+            will: None,
+        }
+    }
+
+    /// Deletes all rows of the session.
+    pub(crate) fn delete(self, journal: &dyn Journal) {
+        let _batch = journal.atomic_batch();
+        for filter in &self.filters {
+            journal.delete_subscription(self.key, filter.filter.as_bytes());
+        }
+        for (packet_id, _) in self.received {
+            journal.delete_packet_id(self.key, packet_id);
+        }
+        for (entry, pubrec_received) in &self.copies {
+            match entry {
+                BacklogEntry::InMemory(copy) => copy.delete_from(journal, *pubrec_received),
+                BacklogEntry::Stored(copy) => {
+                    let key = (QueueId::Session(self.key), copy.seq);
+                    journal.delete_copy(key, ContentRef::Stored(copy.content));
+                }
+            }
+        }
+        journal.save_will(self.key, None);
+        journal.delete_session(self.key);
+    }
+}
+
+/// Returns the hash that prefixes a listener group's retained messages.
+pub(crate) fn group_hash(group: &str) -> [u8; 16] {
+    key_hash(&[group.as_bytes()])
+}
+
+impl LoadedStore {
+    /// Loads all MQTT state and deletes orphaned rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError`] if the store cannot be read or has a row of an unknown version.
+    pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+        Self::read(store, true).await
+    }
+
+    /// Reads the store while other components write to it. Their rows may look orphaned, so this
+    /// deletes nothing.
+    pub(super) async fn reread(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+        Self::read(store, false).await
+    }
+
+    async fn read(store: Arc<dyn Store>, deletes_orphans: bool) -> Result<Self, StoreError> {
+        let mut scanner = StoreScanner {
+            store: &*store,
+            batch: Batch::new(),
+            missing_spares: Vec::new(),
+            quarantined: 0,
+        };
+        let heartbeat = scanner.heartbeat().await?;
+        let clock = StoreClock::start(heartbeat.map(HeartbeatRow::reading));
+        // Clients that were connected during a crash have no disconnect time. Use the time at which
+        // the next heartbeat was due.
+        let now = clock.millis(Instant::now());
+        let stopped_at = heartbeat.map_or(now, |heartbeat| {
+            now.min(heartbeat.at.saturating_add(heartbeat.beat))
+        });
+        let mut sessions = scanner.sessions(stopped_at).await?;
+        let mut copies = CopyLoader {
+            clock: &clock,
+            contents: scanner.contents(&clock).await?,
+            bodies: BodyRefCounts::default(),
+            shared_queues: HashMap::new(),
+            ownerless: HashMap::new(),
+            placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
+        };
+        for table in [Table::Queue, Table::Group] {
+            let mut range = table.all();
+            while let Some(rows) = scanner.page::<QueueRow<'static>>(&mut range).await? {
+                for (key, row) in rows {
+                    let known = copies.add(scanner.store, &mut sessions, table, &key, row);
+                    if !known.await? {
+                        scanner.batch.push(Write::Delete(key));
+                    }
+                }
+            }
+        }
+        let CopyLoader {
+            contents,
+            bodies,
+            shared_queues,
+            ownerless,
+            ..
+        } = copies;
+        for id in contents.keys().filter(|id| !bodies.is_referenced(**id)) {
+            scanner.batch.push(Write::Delete(keys::body(*id)));
+        }
+        let retained = scanner.retained(&clock).await?;
+        let exchanges = scanner.table(Table::Exchange).await?;
+        if deletes_orphans {
+            scanner.write_cleanup().await?;
+        }
+        let (brokers, sessions): (Vec<_>, Vec<_>) = sessions
+            .into_values()
+            .partition(|session| broker_of(&session.row).is_some());
+        info!(
+            sessions = sessions.len(),
+            brokers = brokers.len(),
+            retained = retained.values().map(Vec::len).sum::<usize>(),
+            "restored sessions from the store"
+        );
+        Ok(Self {
+            writer: Arc::new(StoreWriter::new(store, clock)),
+            bodies,
+            loaded: LoadedState {
+                sessions,
+                brokers,
+                ownerless,
+                shared_queues,
+                retained,
+                exchanges: exchanges.into_iter().map(|(_, id)| id).collect(),
+            },
+        })
+    }
+}
+
+/// Scans the store and collects the cleanup writes.
+struct StoreScanner<'a> {
+    store: &'a dyn Store,
+    batch: Batch,
+    missing_spares: Vec<(Bytes, Bytes)>,
+    quarantined: usize,
+}
+
+impl StoreScanner<'_> {
+    /// Returns the next page of readable rows, or `None` at the end of the range.
+    async fn page<T: DeserializeOwned>(
+        &mut self,
+        range: &mut KeyRange,
+    ) -> Result<Option<Vec<(Bytes, T)>>, StoreError> {
+        let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
+        let Some((last, _)) = rows.last() else {
+            return Ok(None);
+        };
+        *range = range.after(last);
+        let mut found = Vec::with_capacity(rows.len());
+        for (key, record) in rows {
+            match decode_row(&key, &record) {
+                Ok(row) => found.push((key, row)),
+                Err(StoreError::Corrupt { .. }) => {
+                    self.quarantined += 1;
+                    self.batch.push(Write::Put(keys::quarantined(&key), record));
+                    self.batch.push(Write::Delete(key));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Returns all readable rows of a table.
+    async fn table<T: DeserializeOwned>(
+        &mut self,
+        table: Table,
+    ) -> Result<Vec<(Bytes, T)>, StoreError> {
+        let (mut range, mut found) = (table.all(), Vec::new());
+        while let Some(rows) = self.page(&mut range).await? {
+            found.extend(rows);
+        }
+        Ok(found)
+    }
+
+    async fn heartbeat(&self) -> Result<Option<HeartbeatRow>, StoreError> {
+        let key = keys::listeners_heartbeat();
+        let record = self.store.get(key.clone()).await?;
+        // Without a readable heartbeat, the system clock is used.
+        Ok(record.and_then(|record| decode_row(&key, &record).ok()))
+    }
+
+    /// Returns the rows of a table that has spare copies, and restores the missing rows from them.
+    /// Also returns the keys of the rows that have a readable spare.
+    async fn table_with_spares<T: DeserializeOwned>(
+        &mut self,
+        table: Table,
+    ) -> Result<(BTreeMap<Bytes, T>, HashSet<Bytes>), StoreError> {
+        let mut rows: BTreeMap<_, _> = self.table(table).await?.into_iter().collect();
+        let (mut range, mut with_spare) = (Table::Spare.all(), HashSet::new());
+        loop {
+            let spares = self.store.scan(range.clone(), PAGE_ROWS).await?;
+            let Some((last, _)) = spares.last() else {
+                return Ok((rows, with_spare));
+            };
+            range = range.after(last);
+            for (spare, record) in spares {
+                let key = keys::original_of(&spare);
+                if key[0] != table as u8 {
+                    continue;
+                }
+                let Ok(row) = decode_row(&key, &record) else {
+                    self.batch.push(Write::Delete(spare));
+                    continue;
+                };
+                rows.entry(key.clone()).or_insert_with(|| {
+                    self.batch.push(Write::Put(key.clone(), record));
+                    row
+                });
+                with_spare.insert(key);
+            }
+        }
+    }
+
+    /// Loads the sessions without their queues, and schedules orphaned rows for deletion.
+    async fn sessions(
+        &mut self,
+        stopped_at: u64,
+    ) -> Result<HashMap<StoredKey, StoredSession>, StoreError> {
+        let mut sessions = HashMap::new();
+        // A session's spare needs no repair, because every connection writes it again.
+        let (rows, _) = self
+            .table_with_spares::<SessionRow<'static>>(Table::Session)
+            .await?;
+        for (key, row) in rows {
+            let Some(key) = keys::owner_of(&key) else {
+                continue;
+            };
+            let left_at = row.left_at.unwrap_or(stopped_at);
+            sessions.insert(key, StoredSession::new(key, row, left_at));
+        }
+        let (rows, with_spare) = self.table_with_spares::<FilterRow>(Table::Filter).await?;
+        for (key, row) in rows {
+            let spare = keys::spare_of(&key);
+            let session = keys::owner_of(&key).and_then(|owner| sessions.get_mut(&owner));
+            let Some(session) = session else {
+                for key in spare.into_iter().chain([key]) {
+                    self.batch.push(Write::Delete(key));
+                }
+                continue;
+            };
+            if let Some(spare) = spare.filter(|_| !with_spare.contains(&key)) {
+                self.missing_spares.push((spare, encode_row(&key, &row)));
+            }
+            session.filters.push(row);
+        }
+        for (key, row) in self.table::<ReceivedRow>(Table::Received).await? {
+            let (Some(owner), Some(packet_id)) = (keys::owner_of(&key), keys::packet_id_of(&key))
+            else {
+                self.batch.push(Write::Delete(key));
+                continue;
+            };
+            // A session that ends with its connection is stored only for its will.
+            match (sessions.get_mut(&owner)).filter(|session| session.row.expiry_secs > 0) {
+                Some(session) => session.received.push((packet_id, row.into())),
+                None => self.batch.push(Write::Delete(key)),
+            }
+        }
+        for (key, row) in self.table::<WillRow<'static>>(Table::Will).await? {
+            match keys::owner_of(&key).and_then(|owner| sessions.get_mut(&owner)) {
+                Some(session) => session.will = Some(row),
+                None => self.batch.push(Write::Delete(key)),
+            }
+        }
+        Ok(sessions)
+    }
+
+    /// Loads the metadata of the messages that several copies share.
+    async fn contents(
+        &mut self,
+        clock: &StoreClock,
+    ) -> Result<HashMap<u64, SharedBody>, StoreError> {
+        let mut contents = HashMap::new();
+        let mut range = Table::Body.all();
+        while let Some(rows) = self.page::<MessageRow<'static>>(&mut range).await? {
+            for (key, row) in rows {
+                if let Some(id) = keys::number_of(&key)
+                    && let Some(message) = decode_message(row, clock, ContentLocation::Shared(id))
+                {
+                    let shared = SharedBody {
+                        cost: message.cost(),
+                        expires_at: message.expires_at(),
+                        message: Weak::new(),
+                    };
+                    contents.insert(id, shared);
+                }
+            }
+        }
+        Ok(contents)
+    }
+
+    async fn retained(
+        &mut self,
+        clock: &StoreClock,
+    ) -> Result<HashMap<[u8; 16], Vec<StoredRetained>>, StoreError> {
+        let mut retained: HashMap<_, Vec<_>> = HashMap::new();
+        for (key, mut row) in self.table::<MessageRow<'static>>(Table::Retained).await? {
+            let (publisher, version) = (row.publisher.take(), row.version);
+            if let Some(group) = keys::owner_of(&key)
+                && let Some(message) = decode_message(row, clock, ContentLocation::Inline)
+            {
+                message.set_version(version.unwrap_or_default());
+                let retained: &mut Vec<_> = retained.entry(group.0).or_default();
+                retained.push((message, publisher));
+            }
+        }
+        Ok(retained)
+    }
+
+    async fn write_cleanup(self) -> Result<(), StoreError> {
+        if self.quarantined > 0 {
+            warn!(
+                rows = self.quarantined,
+                "quarantined unreadable session records"
+            );
+        }
+        let spares = self.missing_spares.chunks(SPARES_PER_BATCH).map(|spares| {
+            let spares = spares.iter().cloned();
+            spares.fold(Batch::new(), |batch, (key, record)| batch.put(key, record))
+        });
+        let mut batches = vec![self.batch];
+        batches.extend(spares);
+        batches.retain(|batch| !batch.is_empty());
+        for batch in batches {
+            match async { self.store.batch(batch).await?.await }.await {
+                // The sessions must drain first. A later start cleans up.
+                Err(error) if is_out_of_space(&error) => break,
+                written => written?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Metadata of a message that several copies share.
+struct SharedBody {
+    cost: usize,
+    expires_at: Option<Instant>,
+    /// The message itself, while a copy of it is in memory.
+    message: Weak<Message>,
+}
+
+/// Assigns loaded copies to their queues. Only copies that may be in flight or belong to a shared
+/// subscription are loaded in full; the rest stay in the store.
+struct CopyLoader<'a> {
+    clock: &'a StoreClock,
+    contents: HashMap<u64, SharedBody>,
+    bodies: BodyRefCounts,
+    shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+    ownerless: HashMap<StoredKey, StoredSession>,
+    /// Placeholder message for copies that only wait for PUBCOMP.
+    placeholder: Arc<Message>,
+}
+
+impl CopyLoader<'_> {
+    /// Adds a copy to its queue. Returns `false` if the row is invalid or its message is lost.
+    async fn add(
+        &mut self,
+        store: &dyn Store,
+        sessions: &mut HashMap<StoredKey, StoredSession>,
+        table: Table,
+        key: &[u8],
+        row: QueueRow<'static>,
+    ) -> Result<bool, StoreError> {
+        let (Some(owner), Some(seq)) = (keys::owner_of(key), keys::number_of(key)) else {
+            return Ok(false);
+        };
+        let mut session = sessions.get_mut(&owner);
+        if table == Table::Queue && session.is_none() {
+            let row = SessionRow {
+                expiry_secs: NEVER_EXPIRES,
+                sent: Some(0),
+                has_lost_subscriptions: true,
+                ..SessionRow::default()
+            };
+            let ownerless = self.ownerless.entry(owner);
+            session = Some(ownerless.or_insert_with(|| StoredSession::new(owner, row, 0)));
+        }
+        let share = row.share.as_deref().and_then(|bytes| bytes.try_into().ok());
+        let pubrec_received = matches!(row.body, QueueBody::Released);
+        let sent = session.as_ref().is_some_and(|session| {
+            let sent = session.row.sent;
+            sent.is_none_or(|sent| seq < sent)
+        });
+        let in_memory = table == Table::Group || pubrec_received || sent || share.is_some();
+        let message = match row.body {
+            QueueBody::Released => Arc::clone(&self.placeholder),
+            QueueBody::Own(row) => {
+                match decode_message(*row, self.clock, ContentLocation::Inline) {
+                    Some(message) => message,
+                    None => return Ok(false),
+                }
+            }
+            QueueBody::Shared(id) => {
+                let Some(shared) = self.contents.get_mut(&id) else {
+                    return Ok(false);
+                };
+                self.bodies.add_loaded(id);
+                if !in_memory && let Some(session) = session {
+                    let copy = StoredCopy {
+                        seq,
+                        cost: shared.cost,
+                        content: ContentLocation::Shared(id),
+                        expires_at: shared.expires_at,
+                    };
+                    session.copies.push((BacklogEntry::Stored(copy), false));
+                    return Ok(true);
+                }
+                match shared.message.upgrade() {
+                    Some(message) => message,
+                    None => {
+                        let body = QueueBody::Shared(id);
+                        let Some(message) = load_message(store, self.clock, body).await? else {
+                            return Ok(false);
+                        };
+                        shared.message = Arc::downgrade(&message);
+                        message
+                    }
+                }
+            }
+        };
+        let Some(session) = session.filter(|_| table == Table::Queue) else {
+            self.shared_queues
+                .entry(owner)
+                .or_default()
+                .push((seq, message));
+            return Ok(true);
+        };
+        if !in_memory {
+            let copy = StoredCopy {
+                seq,
+                cost: message.cost(),
+                content: ContentLocation::Inline,
+                expires_at: message.expires_at(),
+            };
+            session.copies.push((BacklogEntry::Stored(copy), false));
+            return Ok(true);
+        }
+        if let Some(share) = share {
+            session.shares.insert(seq, StoredKey(share));
+        }
+        let ids = row.subscription_ids.into_iter();
+        let copy = MessageCopy {
+            retain: row.retain,
+            subscription_ids: ids.filter_map(SubscriptionId::new).collect(),
+            seq,
+            queue_id: Some(QueueId::Session(owner)),
+            stored_seq: seq,
+            ..MessageCopy::new(message, QoS::from_bits(row.qos).unwrap_or_default())
+        };
+        session
+            .copies
+            .push((BacklogEntry::InMemory(copy), pubrec_received));
+        Ok(true)
+    }
+}

@@ -1,0 +1,364 @@
+//! Keeps one logical connection to a broker alive across reconnects.
+//!
+//! [`keep_connected`] runs the reconnect loop. This module adds the MQTT-specific parts: protocol
+//! version fallback, redirects, session takeovers and the session state that outlasts each
+//! connection.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use weida_bridge::ConnectionState;
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, Retry, ServerPool, keep_connected,
+};
+
+use super::close_reason::CloseReason;
+use super::connection::{AcceptedConnection, BrokerDriver};
+use super::dial::Dial;
+use super::dialect::{Dialect, Negotiation};
+use super::handshake::{connect_packet, handshake};
+use super::reload::{Update, Updates};
+use super::session::ClientSession;
+use crate::broker::io::close;
+use crate::broker::store::{BrokerRows, StoredSession};
+use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
+use crate::config::client::URLS;
+use crate::metrics::client::BrokerMetrics;
+
+/// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
+/// several connections to identify a poison message, and its other messages wait meanwhile.
+const MAX_DELAY_AFTER_INTERRUPT: Duration = Duration::from_secs(2);
+/// This many takeovers within [`TAKEOVER_WINDOW`] mean that another process has our client ID.
+const TAKEOVER_THRESHOLD: usize = 3;
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
+/// The reconnect delay after repeated takeovers, which stops the two processes from continually
+/// disconnecting each other.
+const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
+
+const RELOAD_REASON: &str = "the configuration has changed";
+
+/// One of a broker's connections, with its share of the routes.
+pub(super) struct BrokerConnection<D> {
+    pub(super) dial: D,
+    pub(super) pool: ServerPool,
+    pub(super) session: ClientSession,
+    pub(super) client_id: ClientId,
+    /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
+    pub(super) has_persistent_routes: bool,
+    /// The rows of the session, if there is a store.
+    rows: Option<BrokerRows>,
+    /// The content of these rows, until the session becomes persistent.
+    pub(super) stored: Option<StoredSession>,
+    /// The largest payload that a route accepts from the broker.
+    pub(super) max_message_bytes: usize,
+    pub(super) drain: Duration,
+    pub(super) history: ConnectionHistory,
+    pub(super) updates: Arc<Updates>,
+}
+
+/// The parts from which a [`BrokerConnection`] is built.
+pub(super) struct ConnectionSetup {
+    pub(super) client_id: ClientId,
+    pub(super) update: Update,
+    pub(super) updates: Arc<Updates>,
+    pub(super) rows: Option<BrokerRows>,
+    pub(super) metrics: Arc<BrokerMetrics>,
+    pub(super) drain: Duration,
+}
+
+/// State collected from earlier connection attempts.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionHistory {
+    /// A redirect that the pool has yet to follow, and whether it is permanent.
+    redirect: Option<(BrokerUrl, bool)>,
+    negotiation: Negotiation,
+    /// Whether the broker had our session at the last disconnect.
+    has_session: bool,
+    takeovers: VecDeque<Instant>,
+}
+
+impl ConnectionHistory {
+    /// Records a takeover, and returns the delay before the next attempt.
+    fn taken_over(&mut self, now: Instant) -> Retry {
+        self.takeovers
+            .retain(|time| now.duration_since(*time) < TAKEOVER_WINDOW);
+        self.takeovers.push_back(now);
+        if self.takeovers.len() < TAKEOVER_THRESHOLD {
+            return Retry::Backoff;
+        }
+        self.takeovers.clear();
+        Retry::After(TAKEOVER_PAUSE)
+    }
+}
+
+impl<D: Dial> BrokerConnection<D> {
+    /// Creates a connection that continues the `stored` session.
+    pub(super) fn new(dial: D, setup: ConnectionSetup, stored: Option<StoredSession>) -> Self {
+        let update = setup.update;
+        let pool = ServerPool::new(update.broker.urls.clone(), update.broker.reconnect);
+        let subscriptions = Arc::new(update.subscriptions);
+        let mut session = ClientSession::new(
+            update.broker,
+            setup.metrics,
+            subscriptions,
+            update.endpoints,
+        );
+        session.handover = update.handover;
+        let has_backlog = stored.is_some() && update.may_have_backlog;
+        let mut connection = Self {
+            dial,
+            pool,
+            session,
+            client_id: setup.client_id,
+            has_persistent_routes: false,
+            rows: setup.rows,
+            stored,
+            max_message_bytes: update.max_message_bytes,
+            drain: setup.drain,
+            history: ConnectionHistory::default(),
+            updates: setup.updates,
+        };
+        if update.has_persistent_routes || has_backlog {
+            connection.persist();
+        }
+        connection
+    }
+
+    /// Makes the session persistent, if it is not already.
+    fn persist(&mut self) {
+        if !std::mem::replace(&mut self.has_persistent_routes, true)
+            && let Some(rows) = &self.rows
+        {
+            rows.save_session(&self.session.broker.name, self.client_id.as_str());
+            self.session.restore(rows.clone(), self.stored.take());
+        }
+    }
+
+    /// Forgets an added session that is drained, and waits until a reload gives it a route again.
+    async fn retire(&mut self) {
+        info!(
+            client_id = self.client_id.as_str(),
+            "closed a session that no route uses"
+        );
+        if std::mem::take(&mut self.has_persistent_routes)
+            && let Some(rows) = &self.rows
+        {
+            rows.delete_session();
+        }
+        self.history = ConnectionHistory::default();
+        while self.session.handover.is_spare {
+            self.idle().await;
+        }
+    }
+
+    /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
+    pub(super) async fn run(mut self, shutdown: CancellationToken) {
+        while !shutdown.is_cancelled() {
+            let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
+            keep_connected(&mut self, &pool, status, &shutdown).await;
+            if !shutdown.is_cancelled() {
+                shutdown.run_until_cancelled(self.retire()).await;
+            }
+        }
+        let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
+        self.session.endpoints.on_disconnected(&state);
+        if let Some(row) = self.session.held_row.take() {
+            let held = std::mem::take(&mut self.session.endpoints.sinks.held);
+            row.save(held).await;
+        }
+    }
+
+    /// Returns whether the broker should keep the session between connections.
+    fn is_persistent(&self) -> bool {
+        self.has_persistent_routes && !self.session.broker.mqtt().clean_start
+    }
+
+    /// Describes the end of a connection or handshake, and chooses the delay after it.
+    fn disconnect(
+        &mut self,
+        close_reason: &CloseReason,
+        url: &BrokerUrl,
+        is_interrupted: bool,
+    ) -> Disconnect {
+        let retry = match close_reason.kind {
+            DisconnectKind::Redirected => self.redirected(close_reason, url),
+            DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
+            DisconnectKind::Requested => Retry::Now,
+            _ if is_interrupted => Retry::AtMost(MAX_DELAY_AFTER_INTERRUPT),
+            _ if close_reason.is_login_rejected() => Retry::Slow,
+            _ => Retry::Backoff,
+        };
+        close_reason.disconnect().with_retry(retry)
+    }
+
+    fn redirected(&mut self, close_reason: &CloseReason, from: &BrokerUrl) -> Retry {
+        let reference = close_reason
+            .server_reference
+            .as_ref()
+            .map_or("", Utf8Bytes::as_str);
+        let mut servers = reference.split(' ');
+        let server = servers.find_map(|text| URLS.parse_authority(text, from.tls).ok());
+        let Some(url) = server.filter(|_| self.session.broker.mqtt().follow_redirect) else {
+            return Retry::Slow;
+        };
+        info!(addr = %url, "following broker redirect");
+        self.history.redirect = Some((url, close_reason.code == Some(ReasonCode::ServerMoved)));
+        Retry::Backoff
+    }
+
+    /// Updates the history from a CONNACK, and warns if messages are at risk.
+    fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
+        let (granted, is_persistent) = (&accepted.granted, self.is_persistent());
+        let history = &mut self.history;
+        history
+            .negotiation
+            .connected(accepted.dialect, Instant::now());
+        debug!(
+            session_present = granted.session_present,
+            "broker accepted the connection"
+        );
+        if history.has_session && !granted.session_present && !accepted.dialect.is_legacy() {
+            self.session.metrics.session_lost.add(1);
+            warn!("broker lost the session, messages may be missing");
+        }
+        history.has_session = is_persistent;
+        if is_persistent && granted.session_expiry_secs == 0 {
+            warn!(
+                "broker does not persist the session, messages published while disconnected will \
+                 be lost"
+            );
+        }
+    }
+}
+
+impl<D: Dial> Connector for BrokerConnection<D> {
+    type Connection = AcceptedConnection<D::Stream>;
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
+        let candidates = Dialect::candidates(&self.session.broker);
+        let dialect = self.history.negotiation.next(&candidates, Instant::now());
+        let (broker, dial) = (&*self.session.broker, &self.dial);
+        let request = connect_packet(broker, &self.client_id, dialect, self.is_persistent());
+        let max_message_bytes = self.max_message_bytes;
+        let attempt = async move {
+            let stream = dial.dial(broker, url).await?;
+            Ok(handshake(stream, broker, (request, dialect), max_message_bytes).await)
+        };
+        let result: Result<_, Disconnect> = tokio::select! {
+            biased;
+            () = self.updates.available() => {
+                Err(Disconnect::new(DisconnectKind::Requested, RELOAD_REASON))
+            }
+            result = attempt => result,
+        };
+        result?.map_err(|close_reason| {
+            let negotiation = &mut self.history.negotiation;
+            match negotiation.failed(&candidates, dialect, &close_reason) {
+                true => Disconnect::new(close_reason.kind, close_reason.description)
+                    .with_retry(Retry::Now),
+                false => self.disconnect(&close_reason, url, false),
+            }
+        })
+    }
+
+    async fn serve(
+        &mut self,
+        accepted: Self::Connection,
+        open: weida_net::OpenConnection<'_>,
+    ) -> Disconnect {
+        self.connected(&accepted);
+        let (updates, drain) = (Arc::clone(&self.updates), self.drain);
+        let (dialect, connected_at) = (accepted.dialect, Instant::now());
+        let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
+        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open);
+        let drained = async {
+            open.shutdown.cancelled().await;
+            sleep(drain).await;
+        };
+        let close_reason = tokio::select! {
+            biased;
+            close_reason = driver.serve() => close_reason,
+            () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
+            () = open.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
+            () = updates.available() => {
+                driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
+                driver.serve().await
+            }
+        };
+        let made_progress = driver.made_progress();
+        let (stream, write) = driver.into_closing_parts(&close_reason);
+        let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
+        let negotiation = &mut self.history.negotiation;
+        negotiation.disconnected(dialect, &close_reason, unproductive_for);
+        let is_interrupted =
+            self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
+        let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
+        let reason = format!("{disconnect} ({})", open.url).into();
+        self.session.disconnected(
+            &close_reason,
+            &reason,
+            made_progress,
+            updates.is_abandoned(),
+        );
+        if close_reason.send_code.is_some() {
+            close(stream, write).await;
+        }
+        // Back off after a takeover even if the connection made progress.
+        disconnect.with_progress(made_progress && close_reason.kind != DisconnectKind::TakenOver)
+    }
+
+    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        // Applied only now, or the pool would attribute the failed attempt to the redirect target.
+        if let Some((url, is_permanent)) = self.history.redirect.take() {
+            self.pool.redirect(url, is_permanent);
+        }
+        self.session
+            .endpoints
+            .on_disconnected(&disconnect.route_state(url));
+    }
+
+    fn version(&self, accepted: &Self::Connection) -> Option<String> {
+        Some(accepted.dialect.name().to_owned())
+    }
+
+    async fn idle(&mut self) {
+        self.updates.available().await;
+        while let Some(update) = self.updates.take() {
+            if update.has_persistent_routes {
+                self.persist();
+            }
+            self.session.handover = update.handover;
+            let (broker, previous) = (update.broker, &self.session.broker);
+            self.pool.clear_redirect();
+            if Dialect::candidates(&broker) != Dialect::candidates(previous) {
+                self.history.negotiation.restart();
+            }
+            // With the same addresses, the pool stays with the server that works.
+            if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
+                self.pool.reconfigure(broker.urls.clone(), broker.reconnect);
+            }
+            self.max_message_bytes = update.max_message_bytes;
+            self.session.broker = broker;
+            self.session.subscriptions = Arc::new(update.subscriptions);
+            self.session.endpoints.reload(update.endpoints);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn third_takeover_within_a_minute_pauses_reconnecting() {
+        let (mut history, start) = (ConnectionHistory::default(), Instant::now());
+        let mut taken_over = |secs| history.taken_over(start + Duration::from_secs(secs));
+        assert_eq!([0, 30, 70].map(&mut taken_over), [Retry::Backoff; 3]);
+        assert_eq!(taken_over(80), Retry::After(TAKEOVER_PAUSE));
+        assert_eq!(taken_over(400), Retry::Backoff);
+    }
+}

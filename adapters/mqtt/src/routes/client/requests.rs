@@ -1,0 +1,163 @@
+//! Request/reply over an external broker, in both directions (MQTT 5.0 §4.10).
+//!
+//! ```text
+//! client --PUBLISH with Response Topic--> broker --> route --> responder
+//!        <--reply with the same Correlation Data-----------------'
+//!
+//! requester --> route --PUBLISH with our Response Topic--> broker --> client
+//!           <------------------------reply------------------------------'
+//! ```
+//!
+//! The route's `ReplyPolicy` and the broker's access rules for our login decide which Response
+//! Topics a client can use.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::{Completer, DeliveryId, GatewayId, Outcome};
+
+use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
+use crate::routes::headers::to_reply;
+use crate::routes::requester::Requester;
+use crate::routes::topic::{REPLY_PREFIX, VIA};
+
+pub(crate) const NEEDS_MQTT_5: &str =
+    "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
+
+/// The unguessable last level of the Response Topic of one of our requests.
+pub(crate) type RequestToken = u128;
+
+/// An outgoing request that waits for a reply from a client of the broker.
+struct PendingRequest {
+    completer: Completer,
+    id: DeliveryId,
+    correlation: [u8; 16],
+    deadline: Instant,
+}
+
+/// The open requests of one broker session. They survive reconnects and reloads.
+///
+/// Each route's `max_pending_replies` limits the number of its requests.
+pub(crate) struct BrokerRequests {
+    gateway: GatewayId,
+    /// The start of our Response Topics. Topics that start with `$` belong to the broker.
+    prefix: String,
+    pending: HashMap<RequestToken, PendingRequest>,
+    deadlines: BTreeSet<(Instant, RequestToken)>,
+    /// Replies to clients of the broker that have not been sent.
+    replies: VecDeque<Publish>,
+}
+
+impl BrokerRequests {
+    pub(crate) fn new(gateway: GatewayId, connection: usize) -> Self {
+        Self {
+            gateway,
+            prefix: format!("{REPLY_PREFIX}{gateway}/{connection}/"),
+            pending: HashMap::new(),
+            deadlines: BTreeSet::new(),
+            replies: VecDeque::new(),
+        }
+    }
+
+    /// Returns the filter that matches our Response Topics.
+    pub(crate) fn filter(&self) -> Option<TopicFilter> {
+        TopicFilter::parse(&format!("{}+", self.prefix)).ok()
+    }
+
+    /// Queues the reply to a client of the broker, or an error reply.
+    pub(super) fn reply(&mut self, requester: Requester, outcome: &Outcome) {
+        let Some(mut publish) = requester.into_reply(outcome) else {
+            return;
+        };
+        // Add our `weida-via` marker, so that a request route that subscribes to the Response Topic
+        // ignores this reply.
+        if let Ok(marker) = Utf8Bytes::parse(&self.gateway.to_string()) {
+            let properties = &mut publish.properties.message.user_properties;
+            properties.push(&Utf8Bytes::from_static(VIA), &marker);
+        }
+        self.replies.push_back(publish);
+    }
+
+    /// Takes the next reply to send. If the send window is full, only QoS 0 qualifies.
+    pub(crate) fn next_reply(&mut self, has_capacity: bool) -> Option<Publish> {
+        let mut replies = self.replies.iter();
+        let index = replies.position(|reply| has_capacity || reply.qos == QoS::AtMostOnce)?;
+        self.replies.remove(index)
+    }
+
+    pub(crate) fn unsent_replies(&self) -> usize {
+        self.replies.len()
+    }
+
+    /// Turns `publish` into a request whose reply completes the delivery `id`.
+    pub(crate) fn open(
+        &mut self,
+        publish: &mut Publish,
+        completer: Completer,
+        id: DeliveryId,
+        deadline: Instant,
+    ) -> RequestToken {
+        let (token, correlation): (RequestToken, [u8; 16]) = rand::random();
+        let message = &mut publish.properties.message;
+        message.response_topic = TopicName::parse(&format!("{}{token:032x}", self.prefix)).ok();
+        message.correlation_data = Some(Bytes::copy_from_slice(&correlation));
+        let request = PendingRequest {
+            completer,
+            id,
+            correlation,
+            deadline,
+        };
+        self.pending.insert(token, request);
+        self.deadlines.insert((deadline, token));
+        token
+    }
+
+    /// Stops waiting for a reply. Returns the delivery, unless it has already been completed.
+    pub(crate) fn close(&mut self, token: RequestToken) -> Option<(Completer, DeliveryId)> {
+        let request = self.pending.remove(&token)?;
+        self.deadlines.remove(&(request.deadline, token));
+        Some((request.completer, request.id))
+    }
+
+    /// Returns whether `topic` is one of our Response Topics.
+    pub(crate) fn is_reply(&self, topic: &TopicName) -> bool {
+        topic.as_str().starts_with(&self.prefix)
+    }
+
+    /// Completes the request that `reply` belongs to. Returns false if none is waiting.
+    pub(crate) fn on_reply(&mut self, reply: &Publish) -> bool {
+        let token = reply.topic.as_str().strip_prefix(&self.prefix);
+        let token = token.and_then(|token| RequestToken::from_str_radix(token, 16).ok());
+        let Some((token, request)) = token.and_then(|token| self.pending.get_key_value(&token))
+        else {
+            return false;
+        };
+        let message = &reply.properties.message;
+        if message.correlation_data.as_deref() == Some(&request.correlation[..])
+            && let Some((completer, id)) = self.close(*token)
+        {
+            let reply = to_reply(message, reply.payload.clone());
+            completer.complete([(id, Outcome::Reply(Box::new(reply)))]);
+        }
+        true
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Ends the requests whose deadline has passed. A client may have acted on them.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        while let Some(&(deadline, token)) = self.deadlines.first()
+            && deadline <= now
+            && let Some((completer, id)) = self.close(token)
+        {
+            completer.complete([(id, Outcome::Indeterminate)]);
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.replies.is_empty()
+    }
+}

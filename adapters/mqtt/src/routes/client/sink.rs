@@ -1,0 +1,508 @@
+//! Receives messages from the routes that write to an external broker, and reports their outcomes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use futures_util::task::AtomicWaker;
+use tokio::time::Instant;
+use weida_bridge::{
+    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
+    Reason, Refusal, Reply, Resent, RouteId, SinkHandle, Via,
+};
+
+use super::held::HeldValues;
+use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
+use super::resync_backoff::ResyncBackoff;
+use crate::broker::router::seconds_left;
+use crate::codec::{Publish, QoS, ReasonCode};
+use crate::config::client::BrokerSink;
+use crate::routes::outgoing::{PublishConverter, ReceiverLimits};
+use crate::state::NegotiatedParams;
+
+/// Maximum number of messages from one route before the next route is served.
+const MAX_BATCH: usize = 128;
+/// After this many attempts with an unknown outcome, a route suspects a message of being poison.
+const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
+/// How long a request waits for its reply if it has no deadline.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Remembers that a route woke the connection's task, so that idle routes are not polled.
+#[derive(Default)]
+pub(crate) struct RouteWaker {
+    is_idle: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl RouteWaker {
+    /// Returns whether to poll, because this is the first call or there was a wakeup since the last
+    /// one. If so, the next wakeup is passed on to `cx`.
+    pub(crate) fn take_wakeup(&self, cx: &Context<'_>) -> bool {
+        if self.is_idle.load(Ordering::SeqCst) {
+            return false;
+        }
+        self.task.register(cx.waker());
+        self.is_idle.store(true, Ordering::SeqCst);
+        true
+    }
+}
+
+impl Wake for RouteWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_idle.store(false, Ordering::SeqCst);
+        self.task.wake();
+    }
+}
+
+/// One route that writes to the broker.
+pub(crate) struct BrokerRouteSink {
+    config: BrokerSink,
+    handle: SinkHandle,
+    converter: PublishConverter,
+    wakeup: Arc<RouteWaker>,
+    waker: Waker,
+    /// The QoS on this connection. `None` while the route cannot send.
+    qos: Option<QoS>,
+    /// Outcomes that have not been reported to the route.
+    results: Vec<(DeliveryId, Outcome)>,
+    /// Whether the route has been closed or has switched to another sink.
+    is_closed: bool,
+}
+
+impl BrokerRouteSink {
+    pub(crate) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
+        let wakeup = Arc::<RouteWaker>::default();
+        Self {
+            converter: PublishConverter::new(config.route.clone(), config.to.retain),
+            config,
+            handle,
+            waker: Arc::clone(&wakeup).into(),
+            wakeup,
+            qos: None,
+            results: Vec::new(),
+            is_closed: false,
+        }
+    }
+
+    /// Returns the QoS to use with this broker, or why the route cannot use it.
+    fn negotiate(
+        &self,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+    ) -> Result<QoS, &'static str> {
+        let configured = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
+        if self.config.awaits_replies() && !granted.version.is_v5() {
+            Err(NEEDS_MQTT_5)
+        } else if self.config.to.retain && !granted.retain {
+            Err("the broker does not support retained messages; remove to.retain")
+        } else if configured > granted.max_qos && !may_lower_qos {
+            Err(
+                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \
+                 \"lower\"",
+            )
+        } else {
+            Ok(configured.min(granted.max_qos))
+        }
+    }
+
+    fn set_qos(&mut self, qos: Result<QoS, &'static str>) {
+        self.qos = qos.ok();
+        self.handle.set_state(match qos {
+            Ok(_) => ConnectionState::Connected,
+            Err(reason) => ConnectionState::Failed(reason.into()),
+        });
+    }
+
+    fn receive(&mut self, cx: &Context<'_>, batch: &mut Vec<Delivery>, max: usize) {
+        if self.is_closed || !self.wakeup.take_wakeup(cx) {
+            return;
+        }
+        let mut cx = Context::from_waker(&self.waker);
+        if let Poll::Ready(count) = self.handle.poll_recv_many(&mut cx, batch, max) {
+            self.is_closed = count.is_none();
+            self.wakeup.is_idle.store(false, Ordering::SeqCst);
+        }
+    }
+}
+
+/// A delivery that the connection has taken. It must be passed to [`BrokerSinks::complete`].
+#[derive(Debug)]
+pub(crate) struct PendingDelivery {
+    /// An index into [`BrokerSinks::sinks`], which does not change during a connection.
+    sink: usize,
+    delivery: Delivery,
+    request: Option<RequestToken>,
+    /// Whether PUBACK with reason 0x10 means that the message was not delivered.
+    needs_subscriber: bool,
+    /// The topic's key in [`HeldValues`], if the message is retained.
+    held_key: Option<u64>,
+    /// Whether the route is at-least-once.
+    pub(crate) is_reliable: bool,
+}
+
+impl PendingDelivery {
+    /// Returns whether the message would be lost if the process ended now.
+    pub(crate) fn is_only_copy(&self) -> bool {
+        self.is_reliable && !self.delivery.envelope.redeliverable
+    }
+
+    pub(crate) fn message_id(&self) -> MessageId {
+        self.delivery.envelope.id
+    }
+
+    pub(crate) fn via(&self) -> &Via {
+        &self.delivery.envelope.via
+    }
+
+    /// Returns the topic that the message had at its source.
+    pub(crate) fn topic(&self) -> &str {
+        self.delivery.envelope.topic.as_str()
+    }
+
+    /// Returns whether both deliveries have the same route and ordering key, so that they must
+    /// reach the broker in order.
+    pub(crate) const fn has_same_key(&self, other: &Self) -> bool {
+        self.sink == other.sink && self.delivery.key == other.delivery.key
+    }
+
+    /// Returns the outcome for the reason code of a PUBACK or PUBREC.
+    pub(crate) fn outcome(&self, reason: ReasonCode) -> Outcome {
+        match reason {
+            ReasonCode::NoMatchingSubscribers if self.needs_subscriber => {
+                Outcome::Dropped(DropCause::NoSubscriber)
+            }
+            reason => outcome_of(reason),
+        }
+    }
+}
+
+/// Maps the reason code of a PUBACK or PUBREC (MQTT 5.0 §3.4.2.1).
+pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
+    match reason {
+        reason if !reason.is_error() => Outcome::Receipt,
+        ReasonCode::NotAuthorized => Outcome::Dropped(DropCause::NotAuthorized),
+        ReasonCode::PacketTooLarge => Outcome::Refused(Refusal::TooLarge),
+        ReasonCode::TopicNameInvalid | ReasonCode::PayloadFormatInvalid => {
+            Outcome::Refused(Refusal::Rejected)
+        }
+        ReasonCode::PacketIdentifierInUse => Outcome::Unavailable,
+        reason if reason.is_outage() => Outcome::Unavailable,
+        _ => Outcome::Uncertain,
+    }
+}
+
+/// The routes that write to one connection, served round-robin.
+pub(crate) struct BrokerSinks {
+    sinks: Vec<BrokerRouteSink>,
+    /// The sink that `batch` came from.
+    current: usize,
+    /// Deliveries that have not been sent, newest first.
+    batch: Vec<Delivery>,
+    /// The sinks that have unreported outcomes.
+    dirty: Vec<usize>,
+    /// The number of deliveries that the connection has taken and not completed.
+    pending: usize,
+    /// Whether the delivery that was taken last is a suspected poison message.
+    is_suspect_pending: bool,
+    retain_available: bool,
+    pub(crate) held: HeldValues,
+    pub(crate) resync: ResyncBackoff,
+    /// Whether resent values wait, because the broker is still sending the values that it has.
+    pub(crate) delays_resent: bool,
+}
+
+impl BrokerSinks {
+    pub(crate) fn new(sinks: Vec<BrokerRouteSink>) -> Self {
+        Self {
+            sinks,
+            current: 0,
+            batch: Vec::new(),
+            dirty: Vec::new(),
+            pending: 0,
+            is_suspect_pending: false,
+            retain_available: false,
+            held: HeldValues::default(),
+            resync: ResyncBackoff::default(),
+            delays_resent: false,
+        }
+    }
+
+    /// Adds the sinks of a new configuration. An old sink keeps running until its route closes it.
+    pub(crate) fn reload(&mut self, next: Self) {
+        self.sinks.extend(next.sinks);
+    }
+
+    /// Prepares for a new connection.
+    pub(crate) fn on_connected(
+        &mut self,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+        has_requests: bool,
+    ) {
+        // Dropping a handle would end its open requests.
+        self.sinks
+            .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
+        self.retain_available = granted.retain;
+        if !granted.session_present {
+            // A broker that has lost the session may have lost its retained messages too.
+            self.held = HeldValues::default();
+        }
+        self.pending = 0;
+        for sink in &mut self.sinks {
+            sink.set_qos(sink.negotiate(granted, may_lower_qos));
+        }
+    }
+
+    /// Asks the routes for their retained messages if that is due on this connection.
+    pub(crate) fn request_resync(&mut self, now: Instant) {
+        if self.resync.take_due(now) && self.retain_available {
+            let mirrors = self
+                .sinks
+                .iter()
+                .filter(|sink| sink.converter.keeps_retain());
+            mirrors.for_each(|sink| sink.handle.request_resync());
+        }
+    }
+
+    /// Reports the state to the routes that can use this connection.
+    pub(crate) fn set_state(&self, state: &ConnectionState) {
+        for sink in self.sinks.iter().filter(|sink| sink.qos.is_some()) {
+            sink.handle.set_state(state.clone());
+        }
+    }
+
+    /// Reports that there is no connection.
+    pub(crate) fn on_disconnected(&mut self, state: &ConnectionState) {
+        for sink in &mut self.sinks {
+            sink.qos = None;
+            sink.handle.set_state(state.clone());
+        }
+    }
+
+    /// Stops or resumes the routes that need the subscription for replies.
+    pub(crate) fn replies_subscribed(
+        &mut self,
+        rejection: Option<&'static str>,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+    ) {
+        for sink in &mut self.sinks {
+            if sink.config.awaits_replies() {
+                sink.set_qos(rejection.map_or_else(|| sink.negotiate(granted, may_lower_qos), Err));
+            }
+        }
+    }
+
+    pub(crate) fn route(&self, pending: &PendingDelivery) -> &RouteId {
+        &self.sinks[pending.sink].config.route.id
+    }
+
+    /// Returns the next message to send. `capacity` is the free part of the send window.
+    pub(crate) fn next(
+        &mut self,
+        cx: &Context<'_>,
+        capacity: usize,
+        requests: &mut BrokerRequests,
+        now: Instant,
+    ) -> Option<(Publish, PendingDelivery)> {
+        loop {
+            if self.batch.is_empty() {
+                self.receive(cx, capacity);
+            }
+            let sink = self.sinks.get_mut(self.current)?;
+            if capacity == 0 && sink.qos > Some(QoS::AtMostOnce) {
+                return None;
+            }
+            // Send a suspected poison message alone. If it ends the connection, other messages in
+            // flight would become suspects too.
+            let is_suspect = self.batch.last()?.attempt >= SUSPECT_AFTER_ATTEMPTS;
+            if self.pending > 0 && (is_suspect || self.is_suspect_pending) {
+                return None;
+            }
+            if self.delays_resent && Resent::of(&self.batch.last()?.envelope).is_some() {
+                return None;
+            }
+            let delivery = self.batch.pop()?;
+            let Some(qos) = sink.qos else {
+                sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
+                continue;
+            };
+            let route = &sink.config.route;
+            let limits = ReceiverLimits {
+                qos,
+                max_message_bytes: route.max_message_bytes,
+                retain_available: self.retain_available,
+            };
+            let mut publish = match sink.converter.publish(&delivery.envelope, limits, now) {
+                Ok(publish) => publish,
+                Err((outcome, reason)) => {
+                    sink.handle.fail(delivery.id, outcome, reason);
+                    continue;
+                }
+            };
+            if publish.retain && Resent::of(&delivery.envelope).is_some() {
+                if self.held.is_up_to_date(&publish) {
+                    sink.handle.complete([(delivery.id, Outcome::Filtered)]);
+                    continue;
+                }
+                self.resync.resent(now);
+            }
+            let request = sink.config.awaits_replies().then(|| {
+                let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
+                // A later subscriber could not reply in time.
+                publish.retain = false;
+                publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
+                requests.open(&mut publish, sink.handle.completer(), delivery.id, deadline)
+            });
+            let pending = PendingDelivery {
+                sink: self.current,
+                held_key: publish.retain.then(|| self.held.record(&publish, false)),
+                needs_subscriber: request.is_some()
+                    || (sink.config.needs_subscriber && !publish.retain),
+                is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+                delivery,
+                request,
+            };
+            self.pending += 1;
+            self.is_suspect_pending = is_suspect;
+            return Some((publish, pending));
+        }
+    }
+
+    /// Fills the batch from the next route that has messages.
+    fn receive(&mut self, cx: &Context<'_>, capacity: usize) {
+        let count = self.sinks.len();
+        for index in (1..=count).map(|offset| (self.current + offset) % count) {
+            let sink = &mut self.sinks[index];
+            let max = match sink.qos {
+                None => 0,
+                Some(QoS::AtMostOnce) => MAX_BATCH,
+                Some(QoS::AtLeastOnce | QoS::ExactlyOnce) => capacity.min(MAX_BATCH),
+            };
+            if max > 0 {
+                sink.receive(cx, &mut self.batch, max);
+            }
+            if !self.batch.is_empty() {
+                self.batch.reverse();
+                self.current = index;
+                return;
+            }
+        }
+    }
+
+    /// Records the outcome of a delivery. An outcome with a `reason` is reported at once; the
+    /// others are batched until [`flush`](Self::flush).
+    pub(crate) fn complete(
+        &mut self,
+        pending: &PendingDelivery,
+        mut outcome: Outcome,
+        reason: Option<Reason>,
+        requests: &mut BrokerRequests,
+    ) {
+        self.pending = self.pending.saturating_sub(1);
+        if let Some(key) = pending.held_key.filter(|_| outcome.reached().is_none()) {
+            self.held.forget(key);
+        }
+        let sink = &mut self.sinks[pending.sink];
+        if sink.config.route.is_request {
+            match (outcome.reached(), pending.request) {
+                // The reply completes the delivery.
+                (Some(_), Some(_)) => return,
+                (Some(level), None) => outcome = confirmation(level),
+                (None, Some(token)) => drop(requests.close(token)),
+                (None, None) => {}
+            }
+        }
+        let id = pending.delivery.id;
+        match reason {
+            Some(reason) => sink.handle.fail(id, outcome, reason),
+            None => {
+                if sink.results.is_empty() {
+                    self.dirty.push(pending.sink);
+                }
+                sink.results.push((id, outcome));
+            }
+        }
+    }
+
+    /// Returns a delivery that is not a request to its route, which resends it without suspecting
+    /// it of having ended the connection.
+    pub(crate) fn interrupt(&mut self, pending: &PendingDelivery) {
+        self.pending = self.pending.saturating_sub(1);
+        if let Some(key) = pending.held_key {
+            self.held.forget(key);
+        }
+        let completer = self.sinks[pending.sink].handle.completer();
+        completer.interrupt([pending.delivery.id]);
+    }
+
+    /// Returns unsent deliveries to their route: all, or those that must not overtake `first`.
+    pub(crate) fn return_unsent(&mut self, first: Option<&PendingDelivery>) {
+        let Some(sink) = self.sinks.get(self.current) else {
+            return;
+        };
+        let current = self.current;
+        let returned = self.batch.extract_if(.., |delivery| {
+            first.is_none_or(|first| first.sink == current && first.delivery.key == delivery.key)
+        });
+        let results: Vec<_> = returned
+            .map(|delivery| (delivery.id, Outcome::Unavailable))
+            .collect();
+        sink.handle.complete(results.into_iter().rev());
+    }
+
+    /// Reports the recorded outcomes to the routes.
+    pub(crate) fn flush(&mut self) {
+        for index in self.dirty.drain(..) {
+            let sink = &mut self.sinks[index];
+            sink.handle.complete(sink.results.drain(..));
+        }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.sinks.is_empty()
+    }
+
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.batch.is_empty()
+    }
+}
+
+/// Returns the empty reply of a route that only confirms the publish to its requester.
+fn confirmation(level: Level) -> Outcome {
+    Outcome::Reply(Box::new(Reply {
+        achieved: Some(level),
+        ..Reply::default()
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reason_codes_map_to_outcomes() {
+        use ReasonCode as R;
+        let rejected = Outcome::Refused(Refusal::Rejected);
+        for (reason, expected) in [
+            (R::Success, Outcome::Receipt),
+            (R::NoMatchingSubscribers, Outcome::Receipt),
+            (R::NotAuthorized, Outcome::Dropped(DropCause::NotAuthorized)),
+            (R::PacketTooLarge, Outcome::Refused(Refusal::TooLarge)),
+            (R::TopicNameInvalid, rejected.clone()),
+            (R::PayloadFormatInvalid, rejected),
+            (R::ServerBusy, Outcome::Unavailable),
+            (R::MessageRateTooHigh, Outcome::Unavailable),
+            (R::QuotaExceeded, Outcome::Unavailable),
+            (R::UnspecifiedError, Outcome::Uncertain),
+            (R::ImplementationSpecificError, Outcome::Uncertain),
+        ] {
+            assert_eq!(outcome_of(reason), expected, "{reason:?}");
+        }
+    }
+}

@@ -1,0 +1,639 @@
+//! Converts between MQTT message properties and envelope headers.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use data_encoding::BASE64URL_NOPAD;
+use tokio::time::Instant;
+use tracing::debug;
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_bridge::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
+use weida_core::TraceContext;
+use weida_core::trace::fit_tracestate;
+
+use super::topic::{ERROR, PEER, RESERVED_PREFIX, VIA, is_gateway_only};
+use crate::broker::router::seconds_left;
+use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
+
+const PAYLOAD_FORMAT: &str = "mqtt.pfi";
+const CORRELATION: &str = "mqtt.correlation";
+const RESPONSE_TOPIC: &str = "mqtt.response-topic";
+const AMQP_CORRELATION_ID: &str = "amqp.correlation-id";
+const AMQP_REPLY_TO: &str = "amqp.reply-to";
+const CONTENT_TYPE: &str = "mqtt.content-type";
+/// The Message Expiry Interval of a reply, in seconds.
+const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
+const QOS: &str = "mqtt.qos";
+const RETAIN: &str = "mqtt.retain";
+const KV_OPERATION: &str = "nats.kv-op";
+/// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties.
+const TRACE_POSITION: &str = "mqtt.trace";
+const MAX_CONTENT_TYPE: usize = 256;
+
+/// Removes the properties that only a gateway may set, except `weida-via`, which a configured
+/// broker passes on. Returns the number removed.
+pub(super) fn remove_reserved(properties: &mut UserProperties) -> u64 {
+    remove(properties, is_gateway_only)
+}
+
+/// Like [`remove_reserved`], but also removes `weida-via`. By forging it, a client could keep its
+/// message out of a route.
+pub(super) fn remove_untrusted(properties: &mut UserProperties) -> u64 {
+    remove(properties, |name| is_reserved(name, HeaderDirection::Weida))
+}
+
+fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) -> u64 {
+    let removed = properties.iter().filter(|(name, _)| is_removed(name));
+    let removed = removed.count() as u64;
+    if removed > 0 {
+        let remaining = properties.iter().filter(|(name, _)| !is_removed(name));
+        *properties = UserProperties::from_valid(remaining);
+    }
+    removed
+}
+
+/// Caches the headers of a publisher's last message without properties, so that the next such
+/// message can reuse them.
+///
+/// Use one cache per route and publisher, because the cache key does not include the client
+/// headers.
+#[derive(Debug, Default)]
+pub(super) struct HeaderCache(Option<((QoS, bool), Headers)>);
+
+impl HeaderCache {
+    /// Like [`MappedProperties::fill`], but uses the cached headers if possible.
+    pub(super) fn fill(
+        &mut self,
+        mapped: MappedProperties<'_>,
+        envelope: &mut Envelope,
+    ) -> Result<(), HeadersError> {
+        if !mapped.message.is_empty() {
+            return mapped.fill(envelope);
+        }
+        let key = (mapped.qos, mapped.retained);
+        match &self.0 {
+            Some((cached, headers)) if *cached == key => envelope.headers = headers.clone(),
+            _ => {
+                mapped.fill(envelope)?;
+                self.0 = Some((key, envelope.headers.clone()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The properties of a publish to map into an envelope. Reserved names have already been removed.
+pub(super) struct MappedProperties<'a> {
+    pub(super) message: &'a MessageProperties,
+    /// The QoS of the original publish, regardless of the route's.
+    pub(super) qos: QoS,
+    /// Whether this is a request route. The gateway then sends the reply itself, so the Response
+    /// Topic is not forwarded.
+    pub(super) is_request: bool,
+    /// Whether the RETAIN flag is set and the route forwards it.
+    pub(super) retained: bool,
+    /// Headers that identify the publisher, if the route adds them.
+    pub(super) client_headers: &'a [(&'static str, &'a str)],
+}
+
+impl MappedProperties<'_> {
+    /// Fills the envelope.
+    ///
+    /// # Errors
+    /// Fails if the headers exceed [`weida_bridge::limits::MAX_HEADERS_BYTES`].
+    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
+        let message = self.message;
+        if let Some(lifetime) = message.lifetime() {
+            envelope.expires_at = Some(envelope.received_at + lifetime);
+        }
+        let headers = &mut envelope.headers;
+        let mut push = |name: &'static str, value: &str| headers.push(name, value);
+        if let Some(text) = &message.content_type {
+            let text = text.as_str();
+            if text.len() <= MAX_CONTENT_TYPE {
+                envelope.content_type = Some(text.into());
+            } else {
+                push(CONTENT_TYPE, text)?;
+            }
+        }
+        if self.retained {
+            push(RETAIN, "1")?;
+        }
+        for &(name, value) in self.client_headers {
+            push(name, value)?;
+        }
+        if message.payload_is_utf8 == Some(true) {
+            push(PAYLOAD_FORMAT, "1")?;
+        }
+        if let Some(data) = &message.correlation_data {
+            push(CORRELATION, &BASE64URL_NOPAD.encode(data))?;
+        }
+        if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.is_request) {
+            push(RESPONSE_TOPIC, topic.as_str())?;
+        }
+        let trace = TraceProperties::find(&message.user_properties);
+        for (index, (name, value)) in message.user_properties.iter().enumerate() {
+            match name {
+                _ if trace.as_ref().is_some_and(|trace| trace.contains(index)) => {
+                    if trace.as_ref().is_some_and(|trace| !trace.is_last) {
+                        headers.push(TRACE_POSITION, name)?;
+                    }
+                }
+                // A malformed value is ignored. The route decides whether the markers indicate a
+                // loop.
+                VIA => envelope.via = Via::parse(value).unwrap_or_default(),
+                _ => headers.push(name, value)?,
+            }
+        }
+        envelope.trace = trace.map(|trace| Box::new(trace.trace));
+        // QoS 0 has no header, so that the fast path allocates none. The header is informational,
+        // and is omitted if the publisher's own headers fill the limit.
+        let qos = match self.qos {
+            QoS::AtMostOnce => return Ok(()),
+            QoS::AtLeastOnce => "1",
+            QoS::ExactlyOnce => "2",
+        };
+        let _: Result<(), HeadersError> = headers.push(QOS, qos);
+        Ok(())
+    }
+}
+
+/// Returns whether the envelope is a retained message, or a change to a key-value bucket. A deleted
+/// key has an empty payload, and so deletes the retained message.
+pub(super) fn is_retained(envelope: &Envelope) -> bool {
+    let mut headers = envelope.headers.iter();
+    headers.any(|header| matches!(header, (RETAIN, "1") | (KV_OPERATION, _)))
+}
+
+/// The trace context among the User Properties of a message.
+struct TraceProperties {
+    trace: Trace,
+    parent_index: usize,
+    state_index: Option<usize>,
+    /// Whether they are where [`from_envelope`] puts them by default.
+    is_last: bool,
+}
+
+impl TraceProperties {
+    fn find(properties: &UserProperties) -> Option<Self> {
+        let entries = || properties.iter().enumerate();
+        let (parent_index, (_, parent)) =
+            entries().find(|(_, (name, value))| *name == "traceparent" && is_traceparent(value))?;
+        let states = entries().filter(|(_, (name, _))| *name == "tracestate");
+        let mut states = states.filter_map(|(at, (_, value))| Some((at, fit_tracestate(value)?)));
+        let (state_index, state) = states.next().unzip();
+        let last = state_index.unwrap_or(parent_index);
+        Some(Self {
+            trace: Trace {
+                parent: parent.to_owned(),
+                state: state.map(str::to_owned),
+            },
+            parent_index,
+            state_index,
+            is_last: state_index.is_none_or(|index| index == parent_index + 1)
+                && entries().skip(last + 1).all(|(_, (name, _))| name == VIA),
+        })
+    }
+
+    fn contains(&self, index: usize) -> bool {
+        index == self.parent_index || Some(index) == self.state_index
+    }
+}
+
+/// Returns whether a route published the message, and not a client.
+pub(super) fn is_routed(message: &MessageProperties) -> bool {
+    message.user_properties.iter().any(|(name, _)| name == VIA)
+}
+
+/// MQTT properties converted from an envelope or a reply.
+///
+/// Text that is invalid in MQTT, or over which a client may close its connection, is omitted.
+/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4]
+pub(super) struct ConvertedProperties {
+    pub(super) properties: MessageProperties,
+    /// Number of omitted values.
+    pub(super) omitted: u32,
+}
+
+/// Converts an envelope's headers, trace context, authenticated peer and loop markers to
+/// properties.
+pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedProperties {
+    let mut builder = PropertiesBuilder::default();
+    builder.properties.message_expiry_secs = envelope
+        .expires_at
+        .map(|expires_at| seconds_left(expires_at, now.max(envelope.received_at)));
+    builder.content_type(envelope.content_type.as_deref());
+    if let Some(trace) = &envelope.trace {
+        builder.trace = [Some(&trace.parent), trace.state.as_ref()];
+    }
+    builder.restore(&envelope.headers, &envelope.payload);
+    builder.push_trace("traceparent");
+    builder.push_trace("tracestate");
+    if let Some(peer) = envelope.peer_text() {
+        builder.push(PEER, peer);
+    }
+    if !envelope.via.is_empty() {
+        builder.push(VIA, envelope.via.to_string());
+    }
+    if let Some(dead_letter) = &envelope.dead_letter {
+        for (name, value) in dead_letter.headers(RESERVED_PREFIX) {
+            builder.push(name, value);
+        }
+    }
+    builder.build()
+}
+
+/// Converts a reply's headers to properties for an MQTT requester.
+pub(super) fn from_reply(reply: &Reply) -> MessageProperties {
+    let mut builder = PropertiesBuilder::default();
+    builder.content_type(reply.content_type.as_deref());
+    builder.restore(&reply.headers, &reply.payload);
+    let expiry = reply.headers.get(REPLY_EXPIRY);
+    builder.properties.message_expiry_secs = expiry.and_then(|seconds| seconds.parse().ok());
+    if let Some(failure) = reply.failure {
+        builder.push(ERROR, failure.as_str());
+    }
+    if let Some(peer) = &reply.peer {
+        builder.push(PEER, peer.to_string());
+    } else if let Some(peer) = &reply.forwarded_peer_id {
+        builder.push(PEER, &**peer);
+    }
+    if builder.omitted > 0 {
+        debug!(
+            left_out = builder.omitted,
+            "omitted reply properties that are not valid in MQTT"
+        );
+    }
+    builder.build().properties
+}
+
+/// Returns the properties of an error reply.
+pub(super) fn error(code: &str) -> MessageProperties {
+    let mut builder = PropertiesBuilder::default();
+    builder.push(ERROR, code);
+    builder.build().properties
+}
+
+/// Converts the reply of an MQTT responder. If its headers exceed the size limit, the requester
+/// gets an error instead.
+pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
+    let mut reply = Reply {
+        payload,
+        ..Reply::default()
+    };
+    let mut content_type = message.content_type.as_ref().map(Utf8Bytes::as_str);
+    let short_type = content_type.take_if(|text| text.len() <= MAX_CONTENT_TYPE);
+    reply.content_type = short_type.map(Box::from);
+    // The Response Topic and Correlation Data belong to the hop that the reply arrived on.
+    let properties = [
+        content_type.map(|text| (CONTENT_TYPE, text)),
+        (message.payload_is_utf8 == Some(true)).then_some((PAYLOAD_FORMAT, "1")),
+    ];
+    let expiry = message
+        .message_expiry_secs
+        .map(|seconds| seconds.to_string());
+    let expiry = expiry.as_deref().map(|seconds| (REPLY_EXPIRY, seconds));
+    let user_properties = message.user_properties.iter();
+    let user_properties =
+        user_properties.filter(|(name, _)| *name != VIA && !is_gateway_only(name));
+    let properties = properties.into_iter().flatten().chain(expiry);
+    for (name, value) in properties.chain(user_properties) {
+        if reply.headers.push(name, value).is_err() {
+            let failure = Some(RequestFailure::TooLarge);
+            return Reply {
+                failure,
+                ..Reply::default()
+            };
+        }
+    }
+    reply
+}
+
+#[derive(Default)]
+struct PropertiesBuilder<'a> {
+    properties: MessageProperties,
+    user_properties: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    /// `traceparent` and `tracestate`, until they have been added.
+    trace: [Option<&'a String>; 2],
+    omitted: u32,
+}
+
+impl<'a> PropertiesBuilder<'a> {
+    fn build(mut self) -> ConvertedProperties {
+        let pairs = self.user_properties.iter();
+        let pairs = pairs.map(|(name, value)| (&**name, &**value));
+        self.properties.user_properties = UserProperties::from_valid(pairs);
+        ConvertedProperties {
+            properties: self.properties,
+            omitted: self.omitted,
+        }
+    }
+
+    /// Maps `mqtt.*` headers back to their properties and plain headers to User Properties.
+    /// Reserved headers and those of other protocols are omitted.
+    fn restore(&mut self, headers: &'a Headers, payload: &[u8]) {
+        for (name, value, value_type) in headers.iter_typed() {
+            match name {
+                // A receiver may validate the payload and close the connection if it is not UTF-8.
+                // [MQTT5 3.3.2.3.2]
+                PAYLOAD_FORMAT if value == "1" && std::str::from_utf8(payload).is_err() => {
+                    self.omitted += 1
+                }
+                PAYLOAD_FORMAT => self.properties.payload_is_utf8 = (value == "1").then_some(true),
+                // `x` is the type of a binary AMQP value, which is in base64url too.
+                AMQP_CORRELATION_ID if value_type.code() != b'x' => {
+                    let is_short = value.len() <= usize::from(u16::MAX);
+                    let data = is_short.then(|| Bytes::copy_from_slice(value.as_bytes()));
+                    self.properties.correlation_data = data;
+                    self.omitted += u32::from(!is_short);
+                }
+                CORRELATION | AMQP_CORRELATION_ID => {
+                    let data = BASE64URL_NOPAD.decode(value.as_bytes()).ok();
+                    let data = data.filter(|data| data.len() <= usize::from(u16::MAX));
+                    self.omitted += u32::from(data.is_none());
+                    self.properties.correlation_data = data.map(Bytes::from);
+                }
+                RESPONSE_TOPIC | AMQP_REPLY_TO => {
+                    self.properties.response_topic = TopicName::parse_strict(value).ok();
+                    self.omitted += u32::from(self.properties.response_topic.is_none());
+                }
+                CONTENT_TYPE => self.content_type(Some(value)),
+                TRACE_POSITION => self.push_trace(value),
+                _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
+                _ => self.push(name, value),
+            }
+        }
+    }
+
+    fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
+        let (name, value) = (name.into(), value.into());
+        if Utf8Bytes::is_valid_strict(&name) && Utf8Bytes::is_valid_strict(&value) {
+            self.user_properties.push((name, value));
+        } else {
+            self.omitted += 1;
+        }
+    }
+
+    fn push_trace(&mut self, name: &'a str) {
+        let value = match name {
+            "traceparent" => self.trace[0].take(),
+            "tracestate" => self.trace[1].take(),
+            _ => None,
+        };
+        if let Some(value) = value {
+            self.push(name, value.as_str());
+        }
+    }
+
+    fn content_type(&mut self, text: Option<&str>) {
+        let Some(text) = text else { return };
+        self.properties.content_type = Utf8Bytes::parse_strict(text).ok();
+        self.omitted += u32::from(self.properties.content_type.is_none());
+    }
+}
+
+fn is_traceparent(value: &str) -> bool {
+    TraceContext::parse_traceparent(value).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use weida_bridge::Topic;
+
+    fn envelope() -> Envelope {
+        Envelope::new(Topic::default(), Bytes::new(), Instant::now())
+    }
+
+    fn mapping(message: &MessageProperties, qos: QoS) -> MappedProperties<'_> {
+        MappedProperties {
+            message,
+            qos,
+            is_request: false,
+            retained: false,
+            client_headers: &[],
+        }
+    }
+
+    #[test]
+    fn reply_keeps_its_properties() {
+        let message = MessageProperties {
+            payload_is_utf8: Some(true),
+            message_expiry_secs: Some(30),
+            content_type: Utf8Bytes::parse(&"t".repeat(300)).ok(),
+            user_properties: UserProperties::from_valid([("a", "1"), ("a", "2")]),
+            ..MessageProperties::default()
+        };
+        let mut reply = to_reply(&message, "text".into());
+        assert_eq!(from_reply(&reply), message);
+        reply.failure = Some(RequestFailure::Rejected);
+        let properties = from_reply(&reply).user_properties;
+        assert_eq!(properties.iter().last(), Some((ERROR, "rejected")));
+    }
+
+    fn map_into(
+        message: &MessageProperties,
+        qos: QoS,
+        envelope: &mut Envelope,
+    ) -> Result<(), HeadersError> {
+        mapping(message, qos).fill(envelope)
+    }
+
+    fn user_properties(pairs: &[(&str, &str)]) -> UserProperties {
+        UserProperties::from_valid(pairs.iter().copied())
+    }
+
+    #[test]
+    fn all_properties_round_trip() {
+        let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let pairs = [
+            ("site", "1"),
+            ("x", "2"),
+            ("site", "3"),
+            ("traceparent", trace),
+            ("tracestate", "vendor=1"),
+        ];
+        let sent = MessageProperties {
+            payload_is_utf8: Some(true),
+            message_expiry_secs: Some(30),
+            content_type: Utf8Bytes::parse("text/plain").ok(),
+            response_topic: Some(TopicName::parse("back/here").unwrap()),
+            correlation_data: Some(Bytes::from_static(b"\x00\xff\x10")),
+            user_properties: user_properties(&pairs),
+        };
+        let mut mapped = envelope();
+        map_into(&sent, QoS::AtLeastOnce, &mut mapped).unwrap();
+        assert_eq!(mapped.content_type.as_deref(), Some("text/plain"));
+        assert_eq!(mapped.trace.as_ref().unwrap().parent, trace);
+        assert_eq!(mapped.headers.get("mqtt.qos"), Some("1"));
+        assert_eq!(mapped.headers.get("mqtt.correlation"), Some("AP8Q"));
+        let now = mapped.received_at;
+        mapped.via.push([7; 8]).unwrap();
+        let back = from_envelope(&mapped, now).properties;
+        let mut expected = pairs.to_vec();
+        expected.push(("weida-via", "0707070707070707"));
+        assert_eq!(back.user_properties.iter().collect::<Vec<_>>(), expected);
+        let bare = |message: MessageProperties| MessageProperties {
+            user_properties: UserProperties::default(),
+            ..message
+        };
+        assert_eq!(bare(back), bare(sent));
+    }
+
+    #[test]
+    fn headers_are_limited_by_size_only() {
+        let with_properties = |count| MessageProperties {
+            user_properties: user_properties(&vec![("k", "v"); count]),
+            ..MessageProperties::default()
+        };
+        let mut mapped = envelope();
+        map_into(&with_properties(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
+        let back = from_envelope(&mapped, mapped.received_at).properties;
+        assert_eq!(back, with_properties(1000));
+        let too_many = with_properties(weida_bridge::limits::MAX_HEADERS_BYTES);
+        assert!(map_into(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
+    }
+
+    #[test]
+    fn cached_headers_follow_qos_retain_and_properties() {
+        let plain = MessageProperties::default();
+        let tagged = MessageProperties {
+            user_properties: user_properties(&[("k", "v")]),
+            ..MessageProperties::default()
+        };
+        let mut cache = HeaderCache::default();
+        for (message, qos, retained) in [
+            (&plain, QoS::AtLeastOnce, false),
+            (&plain, QoS::AtLeastOnce, false),
+            (&tagged, QoS::AtLeastOnce, false),
+            (&plain, QoS::AtLeastOnce, true),
+            (&plain, QoS::AtMostOnce, true),
+        ] {
+            let make_mapping = || MappedProperties {
+                retained,
+                ..mapping(message, qos)
+            };
+            let (mut cached, mut fresh) = (envelope(), envelope());
+            cache.fill(make_mapping(), &mut cached).unwrap();
+            make_mapping().fill(&mut fresh).unwrap();
+            assert_eq!(cached.headers, fresh.headers);
+        }
+    }
+
+    #[test]
+    fn reserved_names_are_removed_and_counted() {
+        let sent = [
+            ("a", "1"),
+            ("weida-peer", "me"),
+            ("MQTT.retain", "1"),
+            ("a", "2"),
+        ];
+        let mut properties = user_properties(&sent);
+        assert_eq!(remove_reserved(&mut properties), 2);
+        assert_eq!(
+            properties.iter().collect::<Vec<_>>(),
+            [("a", "1"), ("a", "2")]
+        );
+    }
+
+    /// An overlong `weida-via` list stays overlong, so that the route can detect it. A malformed
+    /// list is ignored.
+    #[test]
+    fn via_markers_are_forwarded_without_evaluation() {
+        let read = |text: &str| {
+            let sent = MessageProperties {
+                user_properties: user_properties(&[("weida-via", text)]),
+                ..MessageProperties::default()
+            };
+            let mut mapped = envelope();
+            map_into(&sent, QoS::AtMostOnce, &mut mapped).unwrap();
+            assert!(mapped.headers.is_empty());
+            mapped.via.len()
+        };
+        let ids = |count: usize| vec!["0123456789abcdef"; count].join(",");
+        assert_eq!(read(&ids(16)), 16);
+        assert_eq!(read(&ids(40)), 17);
+        assert_eq!(read("no mark"), 0);
+    }
+
+    #[test]
+    fn reserved_and_other_protocols_headers_are_omitted() {
+        let mut mapped = envelope();
+        for (name, value) in [
+            ("gateway.principal", "user:root"),
+            ("Weida-Peer", "sha256:00"),
+            ("amqp.user-id", "root"),
+            ("site", "1"),
+        ] {
+            mapped.headers.push(name, value).unwrap();
+        }
+        let properties = from_envelope(&mapped, mapped.received_at).properties;
+        let remaining: Vec<_> = properties.user_properties.iter().collect();
+        assert_eq!(remaining, [("site", "1")]);
+    }
+
+    #[test]
+    fn amqp_correlation_id_and_reply_address_are_mapped() {
+        for (text, code) in [("abc", 0), ("YWJj", b'x')] {
+            let (mut mapped, kind) = (envelope(), weida_bridge::HeaderType::from_code(code));
+            let headers = &mut mapped.headers;
+            headers.push_typed(AMQP_CORRELATION_ID, text, kind).unwrap();
+            headers.push(AMQP_REPLY_TO, "answers").unwrap();
+            let properties = from_envelope(&mapped, mapped.received_at).properties;
+            assert_eq!(properties.correlation_data.unwrap(), "abc");
+            assert_eq!(properties.response_topic.unwrap().as_str(), "answers");
+        }
+    }
+
+    #[test]
+    fn text_that_could_disconnect_clients_is_omitted() {
+        for invalid in [
+            "a\nb",
+            "\u{7f}",
+            "\t",
+            "\u{85}",
+            "\u{ffff}",
+            "\u{fdd0}",
+            "\u{1fffe}",
+        ] {
+            let mut mapped = envelope();
+            mapped.content_type = Some(invalid.into());
+            for (name, value) in [
+                ("bad", invalid),
+                (invalid, "bad"),
+                ("good", "ü"),
+                (RESPONSE_TOPIC, invalid),
+            ] {
+                mapped.headers.push(name, value).unwrap();
+            }
+            let converted = from_envelope(&mapped, mapped.received_at);
+            assert_eq!(converted.omitted, 4, "{invalid:?}");
+            let properties = converted.properties;
+            let remaining: Vec<_> = properties.user_properties.iter().collect();
+            assert_eq!(remaining, [("good", "ü")]);
+            assert_eq!(
+                (properties.content_type, properties.response_topic),
+                (None, None)
+            );
+
+            let mut reply = Reply {
+                content_type: Some(invalid.into()),
+                ..Reply::default()
+            };
+            reply.headers.push("bad", invalid).unwrap();
+            assert_eq!(from_reply(&reply), MessageProperties::default());
+        }
+    }
+
+    /// [MQTT5 3.3.2.3.2]
+    #[test]
+    fn payload_format_indicator_is_set_only_for_valid_utf8() {
+        for (payload, expected) in [(&b"\xff"[..], None), (b"text", Some(true))] {
+            let mut mapped = envelope();
+            mapped.payload = Bytes::from_static(payload);
+            mapped.headers.push(PAYLOAD_FORMAT, "1").unwrap();
+            let converted = from_envelope(&mapped, mapped.received_at);
+            assert_eq!(converted.properties.payload_is_utf8, expected);
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! The routes that start or end at a listener.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `source` | route source for the publishes of a session |
+//! | `events` | route source for client connects and disconnects |
+//! | `sink` | route sink that delivers to sessions |
+//! | `resend` | sends a listener's retained messages through a route again |
+//! | `settle` | conversion of a route's acknowledgement to a reason code |
+
+mod events;
+mod resend;
+mod settle;
+mod sink;
+mod source;
+
+pub(crate) use self::resend::RetainedResenders;
+pub(crate) use self::sink::Egress;
+pub(crate) use self::source::{IngressRoutes, RouteSource};

@@ -1,0 +1,79 @@
+//! Passes client connects and disconnects to the routes of their listener.
+//!
+//! An event has the topic `$SYS/gateway/clients/CLIENT_ID/EVENT`. No client may publish below
+//! `$SYS/gateway/`, so none can forge an event. Events go only to routes, so a client receives one
+//! only where the operator routes it and an ACL rule allows it.
+
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio::time::Instant;
+use weida_bridge::{Envelope, Principal, Topic};
+
+use super::source::RouteSource;
+use crate::broker::io::ClientEvent;
+use crate::broker::session::ConnectionHandle;
+use crate::codec::TopicName;
+use crate::routes::topic::MQTT;
+
+const PREFIX: &str = "$SYS/gateway/clients/";
+
+/// Returns whether `source` may receive events. A leading wildcard does not match `$SYS`.
+pub(crate) fn may_receive(source: &RouteSource) -> bool {
+    let mut filters = source.config.filters.iter();
+    !source.config.route.is_request && filters.any(|filter| filter.as_str().starts_with("$SYS/"))
+}
+
+/// Offers an event to the matching `routes`. A client never waits for its event, so a route that is
+/// full or paused counts it as dropped.
+pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, event: ClientEvent) {
+    if routes.is_empty() {
+        return;
+    }
+    let (name, reason) = match event {
+        ClientEvent::Connected => ("connected", None),
+        ClientEvent::Disconnected(cause) => ("disconnected", Some(cause.as_str())),
+    };
+    let (session, client_id) = (client.session_ref(), &*client.session().key().client_id);
+    let mut level = String::new();
+    MQTT.encode(client_id, &mut level);
+    // This fails only for a client ID of nearly 64 KiB.
+    let Ok(topic) = TopicName::parse(&format!("{PREFIX}{level}/{name}")) else {
+        return;
+    };
+    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let mut payload = json!({
+        "event": name,
+        "client_id": client_id,
+        "principal": session.principal.as_ref().map(Principal::as_str),
+        "listener": &*session.listener,
+        "address": session.address,
+        "timestamp_ms": u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+    });
+    if let Some(reason) = reason {
+        payload["reason"] = reason.into();
+    }
+    let (name, payload) = (Topic::new(&MQTT, topic.as_str()), payload.to_string());
+    let mut envelope = Envelope::new(name, payload.into(), Instant::now());
+    envelope.content_type = Some("application/json".into());
+    envelope.session = Some(Arc::clone(session));
+    // The two events of a client have different topics, but must keep their order.
+    envelope.ordering_key = Some(Bytes::from(level));
+    for source in routes {
+        if source
+            .config
+            .filters
+            .iter()
+            .any(|filter| filter.matches(&topic))
+        {
+            let (mut handle, mut envelope) = (source.handle.fork(), envelope.clone());
+            envelope.at_most_once = source.config.qos_cap == 0;
+            handle.push(None, envelope);
+            let mut cx = Context::from_waker(Waker::noop());
+            while handle.poll_acks(&mut cx, &mut Vec::new()).is_ready() {}
+        }
+    }
+}

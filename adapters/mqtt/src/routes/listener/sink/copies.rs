@@ -1,0 +1,93 @@
+//! Derives the outcome of a routed message from the results of its copies.
+
+use weida_bridge::{DropCause, Outcome, Refusal};
+
+use crate::broker::router::{QueueOutcomes, SettlementStatus};
+
+/// The placement of a message's copies in subscriber queues.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CopySummary {
+    pub(super) placements: QueueOutcomes,
+    /// Whether the message is now the retained message of its topic.
+    pub(super) retained: bool,
+    /// Whether a copy is written to the session store.
+    pub(super) durable: bool,
+    /// Whether the message must be delivered at least once.
+    pub(super) reliable: bool,
+}
+
+impl CopySummary {
+    /// Returns `Ok` with the outcome if the message was delivered, and otherwise `Err` with the
+    /// outcome and a description of the problem.
+    ///
+    /// A message counts as delivered once one subscriber has it. Waiting for a subscriber that is
+    /// disconnected, stalled or full would block the topic for all the others.
+    pub(super) fn outcome(
+        &self,
+        status: SettlementStatus,
+    ) -> Result<Outcome, (Outcome, &'static str)> {
+        let QueueOutcomes {
+            stored,
+            confirming,
+            sent,
+            full,
+            dropped,
+        } = self.placements;
+        let full = full + usize::from(status.any_full());
+        if status.any_unconfirmed() {
+            let outcome = match self.reliable {
+                true => Outcome::Unavailable,
+                false => Outcome::Indeterminate,
+            };
+            return Err((
+                outcome,
+                "another shard of the cluster did not accept the message",
+            ));
+        }
+        if status.any_stored() {
+            return Ok(Outcome::Stored);
+        }
+        let published = Outcome::Published {
+            copies: (sent + confirming).max(1),
+            dropped: full + dropped,
+        };
+        if stored > 0 || self.retained {
+            return Ok(match self.durable {
+                true => Outcome::Stored,
+                false => Outcome::Accepted,
+            });
+        }
+        if status.any_acked() {
+            return Ok(Outcome::Receipt);
+        }
+        if status.any_lost() && !status.is_open() {
+            let outcome = match self.reliable {
+                true => Outcome::Unavailable,
+                false => Outcome::Indeterminate,
+            };
+            return Err((outcome, "the subscriber left before it acknowledged"));
+        }
+        if sent > 0 || status.any_sent() || (status.is_open() && !self.reliable) {
+            return Ok(published);
+        }
+        if status.is_open() {
+            return Err((Outcome::Unavailable, "the subscriber does not acknowledge"));
+        }
+        if status.any_rejected() && dropped == 0 {
+            let problem = "the subscriber rejected the message, or it exceeds the subscriber's \
+                           Maximum Packet Size, or the queue's overflow policy evicted it";
+            return Err((Outcome::Refused(Refusal::Rejected), problem));
+        }
+        if full + dropped > 0 {
+            let outcome = match self.reliable {
+                true => Outcome::Unavailable,
+                false => Outcome::Published {
+                    copies: 0,
+                    dropped: full + dropped,
+                },
+            };
+            return Err((outcome, "the subscriber's queue is full"));
+        }
+        Err((Outcome::Dropped(DropCause::NoSubscriber), "no subscriber"))
+    }
+}

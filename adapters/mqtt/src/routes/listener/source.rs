@@ -1,0 +1,426 @@
+//! The source side of routes that start at a listener.
+//!
+//! A trie finds the routes of a topic. A connection opens a [`RouteInput`] to a route when it first
+//! publishes to it, and polls only the inputs that have unfinished messages.
+
+mod route_input;
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, timeout_at};
+use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
+
+use self::route_input::{ClientMessage, RouteInput};
+use super::events;
+use super::settle::publish_rejection;
+use crate::broker::cluster::{Forwarded, ForwardedPublishes};
+use crate::broker::io::{
+    ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,
+    PublishVerdict,
+};
+use crate::broker::replies::PendingReplies;
+use crate::broker::router::{Router, Trie};
+use crate::broker::session::ConnectionHandle;
+use crate::codec::{Publish, ReasonCode};
+use crate::config::IngressRoute;
+use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
+use crate::routes::headers;
+use crate::routes::requester::{RequestRoutes, Requester};
+use crate::routes::topic::MQTT;
+
+/// How long a QoS 0 message waits for a full route before it is dropped.
+const QOS0_WAIT: Duration = Duration::from_secs(1);
+
+/// A route that starts at a listener.
+#[derive(Debug)]
+pub(crate) struct RouteSource {
+    pub(crate) config: IngressRoute,
+    /// Forked for each connection that uses the route.
+    pub(crate) handle: SourceHandle,
+}
+
+/// The routes that start at one listener.
+#[derive(Debug)]
+pub(crate) struct IngressRoutes {
+    routes: Vec<Arc<RouteSource>>,
+    /// Those of `routes` that may receive client events.
+    event_routes: Vec<Arc<RouteSource>>,
+    /// Indices into `routes`, by filter.
+    filters: Trie<usize>,
+    /// Whether a route has several filters, so that a topic can match it more than once.
+    has_multi_filter_route: bool,
+    replies: Arc<PendingReplies>,
+    router: Arc<Router>,
+    metrics: Arc<ListenerMetrics>,
+}
+
+impl IngressRoutes {
+    pub(crate) fn new(
+        routes: Vec<RouteSource>,
+        replies: Arc<PendingReplies>,
+        router: Arc<Router>,
+        metrics: Arc<ListenerMetrics>,
+    ) -> Self {
+        let mut filters = Trie::default();
+        for (index, route) in routes.iter().enumerate() {
+            for filter in &route.config.filters {
+                filters.insert(filter.as_bytes(), index as u64, index);
+            }
+        }
+        let routes = Vec::from_iter(routes.into_iter().map(Arc::new));
+        let event_routes = routes.iter().filter(|route| events::may_receive(route));
+        Self {
+            event_routes: event_routes.cloned().collect(),
+            has_multi_filter_route: routes.iter().any(|route| route.config.filters.len() > 1),
+            routes,
+            filters,
+            replies,
+            router,
+            metrics,
+        }
+    }
+
+    /// Returns each route, with the router of the listener's group.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = (&Arc<RouteSource>, &Arc<Router>)> {
+        self.routes.iter().map(|source| (source, &self.router))
+    }
+}
+
+impl PublishHandlerFactory for IngressRoutes {
+    type PublishHandler = SessionIngress;
+
+    fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> SessionIngress {
+        SessionIngress {
+            routes: Arc::clone(self),
+            client_handle: Arc::clone(client_handle),
+            inputs: None,
+        }
+    }
+
+    fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
+        events::publish(&self.event_routes, client, event);
+    }
+
+    fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
+        handler.routes = Arc::clone(self);
+        let Some(inputs) = &mut handler.inputs else {
+            return;
+        };
+        (inputs.topic, inputs.first_route) = (None, None);
+        inputs.idle = FxHashMap::default();
+        for input in &mut inputs.busy {
+            input.reload(&self.routes);
+        }
+    }
+}
+
+/// Passes the publishes of one connection to its routes, and tracks those in flight.
+pub(crate) struct SessionIngress {
+    routes: Arc<IngressRoutes>,
+    client_handle: Arc<ConnectionHandle>,
+    /// `None` until the client publishes to a route or to another shard.
+    inputs: Option<Box<RouteInputs>>,
+}
+
+#[derive(Default)]
+struct RouteInputs {
+    /// The last topic that matched a route.
+    topic: Option<Topic>,
+    /// The indices of the routes that `topic` matches.
+    matches: Vec<usize>,
+    busy: Vec<RouteInput>,
+    /// By route index.
+    idle: FxHashMap<usize, RouteInput>,
+    forwarded: ForwardedPublishes,
+    /// Results of publishes that were decided without waiting for a route.
+    ready: Vec<(u64, PublishVerdict)>,
+    /// The first route to which the client sent a publish that needs an acknowledgement.
+    first_route: Option<usize>,
+    /// Whether the client has sent such publishes to more than one route. MQTT acknowledgements are
+    /// sent in order, so a stalled route would delay those of the others. Each route then spools
+    /// and acknowledges the messages that it cannot deliver promptly.
+    uses_several_routes: bool,
+    /// Totals over `busy`, as of the last poll.
+    backlog_bytes: usize,
+    qos0_deadline: Option<Instant>,
+    qos0_full: bool,
+}
+
+impl RouteInputs {
+    /// Returns the position in `busy` of the input to a route, and opens the input if necessary.
+    fn activate(&mut self, routes: &IngressRoutes, index: usize) -> usize {
+        let position = self
+            .busy
+            .iter()
+            .position(|input| input.index == Some(index));
+        position.unwrap_or_else(|| {
+            let idle = self.idle.remove(&index);
+            let open = || RouteInput::new(&routes.routes[index], index);
+            self.busy.push(idle.unwrap_or_else(open));
+            self.busy.len() - 1
+        })
+    }
+}
+
+impl SessionIngress {
+    /// Calls `visit` for each route that matches `publish`. `visit` returns a verdict unless the
+    /// route reports one later.
+    fn for_each_route(
+        &mut self,
+        publish: &Publish,
+        serial: Option<u64>,
+        now: Instant,
+        mut visit: impl FnMut(&mut RouteInput, ClientMessage<'_>) -> Option<PublishVerdict>,
+    ) {
+        if self.routes.routes.is_empty() {
+            return;
+        }
+        let name = publish.topic.as_bytes();
+        let last = self
+            .inputs
+            .as_ref()
+            .and_then(|inputs| inputs.topic.as_ref());
+        if last.is_none_or(|last| last.as_str().as_bytes() != name) {
+            let mut matched = false;
+            self.routes.filters.visit(name, |table| {
+                let inputs = self.inputs.get_or_insert_default();
+                if !std::mem::replace(&mut matched, true) {
+                    inputs.topic = Some(Topic::new(&MQTT, publish.topic.as_str()));
+                    inputs.matches.clear();
+                }
+                inputs.matches.extend(table.iter().map(|(_, index)| *index));
+            });
+            if !matched {
+                return;
+            }
+            if let Some(inputs) = self
+                .inputs
+                .as_mut()
+                .filter(|_| self.routes.has_multi_filter_route)
+            {
+                inputs.matches.sort_unstable();
+                inputs.matches.dedup();
+            }
+        }
+        let Some(inputs) = &mut self.inputs else {
+            return;
+        };
+        for match_index in 0..inputs.matches.len() {
+            let index = inputs.matches[match_index];
+            if serial.is_some() {
+                inputs.uses_several_routes |= *inputs.first_route.get_or_insert(index) != index;
+            }
+            let position = inputs.activate(&self.routes, index);
+            let Some(topic) = inputs.topic.clone() else {
+                return;
+            };
+            let message = ClientMessage {
+                publish,
+                topic,
+                client: &self.client_handle,
+                serial,
+                now,
+            };
+            let verdict = visit(&mut inputs.busy[position], message);
+            inputs.qos0_full |= inputs.busy[position].blocks_reading();
+            inputs.ready.extend(serial.zip(verdict));
+        }
+    }
+
+    fn busy(&mut self) -> &mut [RouteInput] {
+        self.inputs
+            .as_mut()
+            .map_or(&mut [], |inputs| &mut inputs.busy)
+    }
+}
+
+/// Validates the Response Topic of a request. The gateway must not publish a reply where the
+/// client itself may not publish, nor where a route writes.
+fn requester(
+    route: &Route,
+    publish: &Publish,
+    client: &ConnectionHandle,
+    routes: &mut RequestRoutes,
+) -> Result<Requester, PublishRejection> {
+    let Some(requester) = Requester::new(publish, routes) else {
+        let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
+        return Err(rejection.with_reason(
+            "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
+             subscribe to that topic for the reply",
+        ));
+    };
+    if !client
+        .access()
+        .may_reply_to(route, requester.response_topic())
+    {
+        return Err(not_authorized());
+    }
+    Ok(requester)
+}
+
+fn not_authorized() -> PublishRejection {
+    publish_rejection(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+}
+
+impl PublishHandler for SessionIngress {
+    fn sanitize(&mut self, publish: &mut Publish) {
+        if let Some(message) = publish.properties.message.allocated_mut() {
+            let removed = headers::remove_untrusted(&mut message.user_properties);
+            self.routes.metrics.reserved_meta_removed.add(removed);
+        }
+    }
+
+    fn handle_reply(&mut self, publish: &Publish) -> PublishVerdict {
+        self.routes.replies.on_reply(
+            publish,
+            self.client_handle.session().number(),
+            &self.routes.metrics.late_reply,
+        )
+    }
+
+    fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult {
+        let mut result = DispatchResult::default();
+        let mut request_routes = RequestRoutes::default();
+        self.for_each_route(publish, serial, now, |input, message| {
+            let (route, bytes) = (input.route(), publish.payload.len());
+            if publish.retain && route.retain == RetainPolicy::NeverForward {
+                input.discard(bytes, &Outcome::Filtered);
+                result.accepted += 1;
+                return Some(PublishVerdict::Accepted);
+            }
+            let request = route
+                .is_request
+                .then(|| requester(route, publish, message.client, &mut request_routes));
+            match (request.transpose()).and_then(|requester| input.push(message, requester)) {
+                Ok(verdict) => {
+                    result.accepted += 1;
+                    verdict
+                }
+                Err(rejection) => {
+                    let cause = match rejection.cause {
+                        RejectionCause::NotAuthorized => DropCause::NotAuthorized,
+                        _ => DropCause::BadName,
+                    };
+                    input.discard(bytes, &Outcome::Dropped(cause));
+                    result.rejected += 1;
+                    result.rejection.get_or_insert(rejection);
+                    Some(PublishVerdict::Refused(rejection))
+                }
+            }
+        });
+        if publish.retain && publish.payload.is_empty() && result.accepted > 0 {
+            let retained = self.routes.router.retained();
+            retained.record_forwarded_deletion(&publish.topic);
+        }
+        if let (Some(rejection), None) = (result.rejection, serial) {
+            let metrics = &self.routes.metrics;
+            metrics.refused(Operation::Publish, rejection.cause).add(1);
+        }
+        result
+    }
+
+    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
+        let inputs = self.inputs.get_or_insert_default();
+        inputs.forwarded.push(serial, bytes, forwarded);
+    }
+
+    fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
+        let mut routes = 0;
+        self.for_each_route(publish, serial, now, |input, message| {
+            input.reject_too_large(message);
+            routes += 1;
+            None
+        });
+        routes
+    }
+
+    fn poll_settled(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        mut settled: impl FnMut(u64, PublishVerdict),
+    ) {
+        let Some(inputs) = self.inputs.as_deref_mut() else {
+            return;
+        };
+        for (serial, verdict) in inputs.ready.drain(..) {
+            settled(serial, verdict);
+        }
+        inputs.forwarded.poll(cx, &mut settled);
+        (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
+        let routes = &*self.routes;
+        let finished = inputs.busy.extract_if(.., |input| {
+            input.set_spool_when_slow(inputs.uses_several_routes);
+            input.poll(cx, routes, now, &mut settled);
+            inputs.backlog_bytes += input.backlog_bytes();
+            inputs.qos0_full |= input.blocks_reading();
+            let deadlines = [inputs.qos0_deadline, input.qos0_deadline()];
+            inputs.qos0_deadline = deadlines.into_iter().flatten().min();
+            input.unfinished() == 0
+        });
+        for input in finished {
+            if let Some(index) = input.index {
+                inputs.idle.insert(index, input);
+            }
+        }
+    }
+
+    fn drop_deadline(&self) -> Option<Instant> {
+        self.inputs.as_ref()?.qos0_deadline
+    }
+
+    fn is_full(&self) -> bool {
+        self.inputs
+            .as_ref()
+            .is_some_and(|inputs| inputs.qos0_full || inputs.forwarded.is_full())
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        self.inputs
+            .as_ref()
+            .map_or(0, |inputs| inputs.backlog_bytes)
+    }
+
+    fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict)) {
+        let mut cx = Context::from_waker(Waker::noop());
+        self.poll_settled(&mut cx, Instant::now(), settled);
+    }
+
+    fn abandon(&mut self) {
+        self.busy().iter_mut().for_each(RouteInput::abandon);
+    }
+
+    fn in_flight(&self) -> u32 {
+        let inputs = self.inputs.iter().flat_map(|inputs| &inputs.busy);
+        let forwarded = self.inputs.iter().map(|inputs| inputs.forwarded.len());
+        u32::try_from(
+            inputs
+                .map(RouteInput::unfinished)
+                .chain(forwarded)
+                .sum::<usize>(),
+        )
+        .unwrap_or(u32::MAX)
+    }
+
+    async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
+        let mut drain = async |handler: &mut Self| {
+            poll_fn(|cx| {
+                handler.poll_settled(cx, Instant::now(), &mut settled);
+                match handler.is_idle() {
+                    true => Poll::Ready(()),
+                    false => Poll::Pending,
+                }
+            })
+            .await;
+        };
+        let deadline = Instant::now() + QOS0_WAIT;
+        if timeout_at(deadline, drain(&mut self)).await.is_err() {
+            self.busy().iter_mut().for_each(RouteInput::drop_qos0);
+            drain(&mut self).await;
+        }
+    }
+}
