@@ -86,7 +86,7 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
     ),
 ];
 
-fn metadata() -> &'static Metadata {
+pub(crate) fn metadata() -> &'static Metadata {
     static METADATA: OnceLock<Metadata> = OnceLock::new();
     METADATA.get_or_init(|| {
         MetadataCommand::new()

@@ -1,10 +1,13 @@
-//! The top-level modules of a crate form layers, and the gateway's core names no protocol.
+//! The top-level modules of a crate form layers, adapters use the same module names, and the
+//! gateway's core names no protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cargo_metadata::Package;
 use regex::Regex;
 
-use crate::{files, read};
+use crate::graph::metadata;
+use crate::{files, read, root};
 
 /// Maps each top-level module to the modules that it uses.
 type ModuleGraph = BTreeMap<String, BTreeSet<String>>;
@@ -31,35 +34,66 @@ fn product_code(path: &str) -> String {
     code.lines().filter(is_code).collect::<Vec<_>>().join("\n")
 }
 
-/// Builds the module graph of the library in `directory` from its `crate::` paths.
+/// Returns the `src` directory of every library in the workspace.
+fn libraries() -> Vec<String> {
+    let source_directory = |package: &&Package| {
+        let path = package.manifest_path.with_file_name("src");
+        path.strip_prefix(&metadata().workspace_root)
+            .unwrap()
+            .as_str()
+            .replace('\\', "/")
+    };
+    let packages = metadata().workspace_packages();
+    let directories = packages.iter().map(source_directory);
+    let is_library = |directory: &String| root().join(directory).join("lib.rs").exists();
+    let libraries: Vec<_> = directories.filter(is_library).collect();
+    assert!(libraries.len() >= 10, "{libraries:?}");
+    libraries
+}
+
+/// Returns the file and the module path, such as `["routes", "sink"]`, of every module below
+/// `directory`, without tests and binaries.
+fn modules(directory: &str) -> Vec<(String, Vec<String>)> {
+    let module = |file: String| {
+        let relative = file[directory.len() + 1..].strip_suffix(".rs")?;
+        let segments = relative.trim_end_matches("/mod").split('/');
+        let path: Vec<_> = segments.map(str::to_owned).collect();
+        let is_root = ["lib", "main", "bin"].contains(&path[0].as_str());
+        (!is_root && !relative.contains("test")).then_some((file, path))
+    };
+    files(directory).into_iter().filter_map(module).collect()
+}
+
+/// Builds the module graph of the library in `directory` from the paths that start at its root.
 fn module_graph(directory: &str) -> ModuleGraph {
-    // `crate::Name` uses the module that the crate root re-exports `Name` from.
+    let modules = modules(directory);
+    let top_level = modules.iter().map(|(_, path)| path[0].clone());
+    let mut graph: ModuleGraph = top_level.map(|name| (name, BTreeSet::new())).collect();
+
+    // `crate::Name` uses the module that the crate root imports `Name` from.
     let mut origins = BTreeMap::new();
     let crate_root = product_code(&format!("{directory}/lib.rs"));
-    let reexport = Regex::new(r"pub use (?:crate::|self::)?(\w+)::([^;]+);").unwrap();
-    for captures in reexport.captures_iter(&crate_root) {
+    let import = Regex::new(r"use (?:crate::|self::)?(\w+)::([^;]+);").unwrap();
+    for captures in import.captures_iter(&crate_root) {
         for name in captures[2].split(|c: char| !c.is_alphanumeric() && c != '_') {
-            if name.starts_with(char::is_uppercase) {
+            if !graph.contains_key(name) {
                 origins.insert(name.to_owned(), captures[1].to_owned());
             }
         }
     }
 
-    let crate_path = Regex::new(r"\bcrate::(\w+|\{[^;]+)").unwrap();
-    let mut graph = ModuleGraph::new();
-    for path in files(directory) {
-        let relative = &path[directory.len() + 1..];
-        let module = relative.split(['/', '.']).next().unwrap();
-        if !path.ends_with(".rs") || relative.contains("test") || ["lib", "bin"].contains(&module) {
-            continue;
-        }
-        let used = graph.entry(module.to_owned()).or_default();
-        for captures in crate_path.captures_iter(&product_code(&path)) {
-            for name in first_segments(&captures[1]) {
-                used.insert(origins.get(name).map_or(name, String::as_str).to_owned());
+    let outward_path = Regex::new(r"\b(crate::|(?:super::)+)(\w+|\{[^;]+)").unwrap();
+    for (file, path) in &modules {
+        let used = graph.get_mut(&path[0]).unwrap();
+        let to_root = "super::".repeat(path.len());
+        for captures in outward_path.captures_iter(&product_code(file)) {
+            if ["crate::", to_root.as_str()].contains(&&captures[1]) {
+                for name in first_segments(&captures[2]) {
+                    used.insert(origins.get(name).map_or(name, String::as_str).to_owned());
+                }
             }
         }
-        used.remove(module);
+        used.remove(&path[0]);
     }
     graph
 }
@@ -80,15 +114,37 @@ fn cycles(mut graph: ModuleGraph) -> ModuleGraph {
 
 #[test]
 fn top_level_modules_have_no_import_cycles() {
-    for directory in [
-        "gateway/src",
-        "adapters/amqp/src",
-        "adapters/bridge/src",
-        "weida/runtime/src",
-    ] {
-        let graph = module_graph(directory);
-        assert!(graph.len() >= 10, "{graph:?}");
-        assert_eq!(cycles(graph), ModuleGraph::new(), "in {directory}");
+    assert!(module_graph("gateway/src")["cli"].contains("config"));
+    for directory in libraries() {
+        let cycles = cycles(module_graph(&directory));
+        assert_eq!(cycles, ModuleGraph::new(), "in {directory}");
+    }
+}
+
+/// See `docs/writing-an-adapter.md#source-layout`.
+#[test]
+fn adapters_have_the_common_modules() {
+    let is_adapter = |directory: &String| {
+        let implements_adapter = |(file, _): &(String, _)| read(file).contains(" Adapter for ");
+        directory.starts_with("adapters/") && modules(directory).iter().any(implements_adapter)
+    };
+    let adapters: Vec<_> = libraries().into_iter().filter(is_adapter).collect();
+    assert!(adapters.len() >= 6, "{adapters:?}");
+    for directory in adapters {
+        let modules = modules(&directory).into_iter();
+        let names: BTreeSet<_> = modules.flat_map(|(_, path)| path).collect();
+        for name in ["adapter", "config", "routes", "source", "sink", "topic"] {
+            assert!(names.contains(name), "{directory} has no module `{name}`");
+        }
+    }
+}
+
+#[test]
+fn crates_have_at_most_one_cluster_module() {
+    for directory in libraries() {
+        let mut modules = modules(&directory);
+        modules.retain(|(_, path)| path.last().unwrap() == "cluster");
+        assert!(modules.len() <= 1, "{modules:?}");
     }
 }
 
