@@ -5,11 +5,8 @@ use std::sync::Arc;
 use crate::checkpoint::{COPIES, HEAD};
 use crate::maintenance::RESERVE;
 use crate::record::SegmentName;
-use crate::recovery::Recovered;
+use crate::recovery::{INCOMPLETE, Recovered};
 use crate::{Error, FileSystem, Options, Write, Writer};
-
-/// A marker that exists during an import.
-pub(crate) const INCOMPLETE: &str = "incomplete";
 
 /// Returns whether a file holds data of a store.
 #[must_use]

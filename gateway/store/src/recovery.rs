@@ -9,10 +9,12 @@ use std::collections::BTreeMap;
 
 use crate::checkpoint::{COPIES, State, load_head};
 use crate::correction::correct;
-use crate::import::INCOMPLETE;
 use crate::index::Segment;
 use crate::record::{Record, SegmentName, is_cut_short, records, without_padding};
 use crate::{Damage, DamageKind, Error, FileSystem, Options};
+
+/// A marker that exists during an import.
+pub(crate) const INCOMPLETE: &str = "incomplete";
 
 /// The result of a recovery.
 #[derive(Debug)]
