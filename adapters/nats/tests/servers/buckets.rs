@@ -120,7 +120,7 @@ async fn malformed_header_does_not_block_the_watch(version: Version) {
     let route_table = MemoryRouteTable::new();
     let changes = route_table.add_ingress("watch", Outcome::Accepted);
     let sources = vec![bucket_source("watch", "cfg", ">")];
-    let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
+    let fixture = Fixture::reading(&server, route_table, sources);
     assert_eq!(next(&changes).await.payload, "1");
     assert_eq!(next(&changes).await.payload, "2");
     publish_raw(&server, "$KV.cfg.odd", malformed, b"3").await;

@@ -33,12 +33,7 @@ async fn mismatched_or_missing_consumer_stops_the_route(version: Version) {
         route_table.add_ingress(route, Outcome::Receipt);
     }
     let sources = ["none", "all", "missing"].map(|name| stream_source(name, passive(name)));
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        sources.into(),
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, sources.into());
     fixture
         .wait_failed("none", "does not match the route")
         .await;
@@ -83,7 +78,7 @@ async fn update_changes_only_the_configured_keys(version: Version) {
         .with("provision = 'ensure'")
         .with("ack_wait = '7s'");
     let sources = vec![stream_source("in", from)];
-    let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
+    let fixture = Fixture::reading(&server, route_table, sources);
     fixture.wait_connected("in").await;
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
     let setting = |key: &str| info["config"][key].clone();
@@ -116,7 +111,7 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = orders().with(&format!("subject = {filters:?}"));
         let sources = vec![stream_source("in", from)];
-        let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
+        let fixture = Fixture::reading(&server, route_table, sources);
         if filters == ["orders.>"] && server.version() < (2, 10) {
             fixture.wait_failed("in", "2.10").await;
         } else {

@@ -184,6 +184,15 @@ impl Fixture {
         Self::start_with(TIMEOUT * 2, broker, route_table, sources, sinks)
     }
 
+    /// Starts the adapter with only sources, and the default settings for `server`.
+    pub(crate) fn reading(
+        server: &Server,
+        route_table: MemoryRouteTable,
+        sources: Vec<TestEndpoint>,
+    ) -> Self {
+        Self::start(&broker_config(server), route_table, sources, Vec::new())
+    }
+
     /// Starts the adapter with one source, whose route delivers to the returned probe.
     pub(crate) fn with_source(broker: &Table, source: TestEndpoint) -> (Self, IngressProbe) {
         let route_table = MemoryRouteTable::new();

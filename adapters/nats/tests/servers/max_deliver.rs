@@ -12,8 +12,7 @@ use weida_nats::metrics::{ACKED, MAX_DELIVERIES};
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, TestClient, Version, broker_config, connect_client, durable, next,
-    stream_source,
+    Fixture, Server, TIMEOUT, TestClient, Version, connect_client, durable, next, stream_source,
 };
 use crate::outages::{broker_config_via_relay, relay};
 use crate::streams::server_with_orders;
@@ -58,12 +57,7 @@ fn start(server: &Server, outcome: Outcome) -> (Fixture, weida_bridge::memory::I
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", outcome);
     let source = stream_source("in", durable("ORDERS", "weida"));
-    let fixture = Fixture::start(
-        &broker_config(server),
-        route_table,
-        vec![source],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(server, route_table, vec![source]);
     (fixture, probe)
 }
 
@@ -308,12 +302,7 @@ async fn unconvertible_message_is_dead_lettered(version: Version) {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut source = stream_source("in", durable("ORDERS", "weida"));
     source.spec.route.max_message_bytes = 10;
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![source],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![source]);
     assert_eq!(next(&probe).await.headers.get("n199"), Some("x"));
     assert_eq!(next(&probe).await.payload, "z");
     let dead_letters = wait_for_dead_letters(&fixture, 1).await;

@@ -80,12 +80,7 @@ async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
     }
     let probes = routes.map(|(route, _)| route_table.add_ingress(route, Outcome::Receipt));
     let sources = routes.map(|(route, _)| stream_source(route, Table::new("stream = 'ORDERS'")));
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        sources.into(),
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, sources.into());
     for (probe, (_, start)) in probes.iter().zip(routes) {
         assert_eq!(next(probe).await.payload, start.to_string());
     }

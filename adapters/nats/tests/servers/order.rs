@@ -53,10 +53,7 @@ fn start(server: &Server, endpoint: &TestEndpoint) -> (Fixture, IngressProbe) {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let sources = vec![endpoint.clone()];
-    (
-        Fixture::start(&broker_config(server), route_table, sources, Vec::new()),
-        probe,
-    )
+    (Fixture::reading(server, route_table, sources), probe)
 }
 
 /// Starts a gateway whose route admits nothing, and waits until it holds a full window.
@@ -65,7 +62,7 @@ async fn start_stalled(server: &Server, endpoint: &TestEndpoint) -> (Fixture, In
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.stall();
     let sources = vec![endpoint.clone()];
-    let fixture = Fixture::start(&broker_config(server), route_table, sources, Vec::new());
+    let fixture = Fixture::reading(server, route_table, sources);
     let client = connect_client(server).await;
     let is_full = || async {
         let info = client
@@ -285,7 +282,7 @@ async fn redelivered_message_is_stored_once(version: Version) {
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         probe.hold();
         let sources = vec![source(orders(), Ordering::PerKey)];
-        let reader = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
+        let reader = Fixture::reading(&server, route_table, sources);
         assert_eq!(out.push(next(&probe).await).await, Outcome::Accepted);
         reader.kill();
     }

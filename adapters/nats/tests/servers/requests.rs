@@ -97,12 +97,7 @@ async fn nats_requesters_get_replies_from_weida_peers(version: Version) {
     };
     let probe = route_table.add_ingress("in", reply_with("21.5"));
     let source = request_source("in", core("temp.get"));
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![source],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![source]);
     fixture.wait_connected("in").await;
     let client = connect_client(&server).await;
     let requests = (0..1000).map(|_| client.0.request("temp.get", "now".into()));

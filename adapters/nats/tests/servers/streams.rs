@@ -57,12 +57,7 @@ async fn message_is_acknowledged_after_its_route_has_finished(version: Version) 
     probe.hold();
     let mut source = stream_source("in", orders());
     source.spec.route.ack_on = AckOn::Processed;
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![source],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![source]);
     assert!(
         eventually(|| probe.held() == 256, TIMEOUT).await,
         "{}",
@@ -98,12 +93,7 @@ async fn small_max_ack_pending_is_obeyed(version: Version) {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let from = durable("ORDERS", "weida").with("batch = 5");
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![stream_source("in", from)],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![stream_source("in", from)]);
     for total in (5..=20).step_by(5) {
         let has_full_window = || (probe.seen(), probe.held()) == (total, 5);
         assert!(eventually(has_full_window, TIMEOUT).await);
@@ -145,12 +135,7 @@ async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version
             .stream_publish("orders.new", &number.to_string())
             .await;
     }
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![stream_source("in", orders())],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![stream_source("in", orders())]);
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     assert_eq!(probe.seen(), 5, "one message was returned and redelivered");
     let counted = || {
@@ -175,12 +160,7 @@ async fn slow_work_is_not_delivered_twice(version: Version) {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![stream_source("in", orders())],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![stream_source("in", orders())]);
     client.stream_publish("orders.new", "slow").await;
     next(&probe).await;
     tokio::time::sleep(Duration::from_secs(6)).await;
@@ -212,12 +192,7 @@ async fn shutdown_returns_unfinished_messages(version: Version) {
     fixture.stop().await;
     let second = MemoryRouteTable::new();
     let probe = second.add_ingress("in", Outcome::Receipt);
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        second,
-        vec![stream_source("in", slow)],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, second, vec![stream_source("in", slow)]);
     assert!(
         eventually(|| probe.seen() == 200, TIMEOUT).await,
         "{}",

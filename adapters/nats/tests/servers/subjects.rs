@@ -105,12 +105,7 @@ async fn gateways_of_one_group_share_the_messages(version: Version) {
         let route_table = MemoryRouteTable::new();
         probes.push(route_table.add_ingress("in", Outcome::Receipt));
         let from = core("jobs.*").with("queue = 'gw'");
-        let fixture = Fixture::start(
-            &broker_config(&server),
-            route_table,
-            vec![subject_source("in", from)],
-            Vec::new(),
-        );
+        let fixture = Fixture::reading(&server, route_table, vec![subject_source("in", from)]);
         fixture.wait_connected("in").await;
         fixtures.push(fixture);
     }
@@ -254,12 +249,7 @@ async fn malformed_header_drops_only_its_own_message(version: Version) {
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let source = subject_source("in", core("a"));
-    let fixture = Fixture::start(
-        &broker_config(&server),
-        route_table,
-        vec![source],
-        Vec::new(),
-    );
+    let fixture = Fixture::reading(&server, route_table, vec![source]);
     fixture.wait_connected("in").await;
     let client = connect_client(&server).await;
     warm_up(&client, "a", &probe).await;

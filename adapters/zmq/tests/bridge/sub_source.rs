@@ -16,6 +16,15 @@ const PUBLISHED: Outcome = Outcome::Published {
     dropped: 0,
 };
 
+/// Connects a PUB socket, and waits until the adapter has subscribed to everything.
+async fn connect_publisher(adapter: &TestAdapter) -> PubSocket {
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    publisher.connect(&adapter.endpoint).unwrap();
+    let subscribed = with_timeout(publisher.wait_for_subscribers(b"", 1));
+    subscribed.await.unwrap();
+    publisher
+}
+
 #[tokio::test]
 async fn each_route_receives_the_topics_of_its_prefixes() {
     let context = Context::new();
@@ -77,11 +86,7 @@ async fn unconvertible_messages_are_counted_by_cause() {
         FrameLayout::TopicPayload,
     );
     let adapter = TestAdapter::start(config, &route_table).await;
-    let publisher = PubSocket::new(&Context::new()).unwrap();
-    publisher.connect(&adapter.endpoint).unwrap();
-    with_timeout(publisher.wait_for_subscribers(b"", 1))
-        .await
-        .unwrap();
+    let publisher = connect_publisher(&adapter).await;
     let long = "x".repeat(257);
     for frames in [
         &["alone"][..],
@@ -121,11 +126,7 @@ async fn binary_topics_and_multipart_messages_are_encoded() {
         config.routes.sources.push(route);
     }
     let adapter = TestAdapter::start(config, &route_table).await;
-    let publisher = PubSocket::new(&Context::new()).unwrap();
-    publisher.connect(&adapter.endpoint).unwrap();
-    with_timeout(publisher.wait_for_subscribers(b"", 1))
-        .await
-        .unwrap();
+    let publisher = connect_publisher(&adapter).await;
     publisher
         .send(Message::multipart([&b"\xff."[..], b"p"]))
         .await
@@ -185,11 +186,7 @@ async fn denied_topic_is_dropped_in_every_frame_layout() {
     );
     config.socket.acl[0].deny_publish = prefixes(&["secret."]);
     let adapter = TestAdapter::start(config, &route_table).await;
-    let publisher = PubSocket::new(&Context::new()).unwrap();
-    publisher.connect(&adapter.endpoint).unwrap();
-    with_timeout(publisher.wait_for_subscribers(b"", 1))
-        .await
-        .unwrap();
+    let publisher = connect_publisher(&adapter).await;
     for topic in ["secret.x", "open"] {
         publisher.send(Message::from(topic)).await.unwrap();
     }
@@ -215,11 +212,7 @@ async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
         ));
     }
     let adapter = TestAdapter::start(config, &route_table).await;
-    let publisher = PubSocket::new(&Context::new()).unwrap();
-    publisher.connect(&adapter.endpoint).unwrap();
-    with_timeout(publisher.wait_for_subscribers(b"", 1))
-        .await
-        .unwrap();
+    let publisher = connect_publisher(&adapter).await;
     for number in 0..1500 {
         let frames = ["t".to_owned(), number.to_string()];
         publisher.send(Message::multipart(frames)).await.unwrap();
