@@ -5,6 +5,7 @@
 //! | Parse a broker URL | [`UrlSyntax`] |
 //! | Open a TCP, TLS or WebSocket stream | [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
+//! | Send HTTP requests | [`http::HttpClient`] |
 //! | Accept TLS connections | [`ServerTls`] |
 //! | Read and write WebSocket frames as a byte stream | [`WebSocket`] |
 //! | Identify a TLS client | [`TlsClient`], [`ClientCertificate`] |
@@ -15,6 +16,7 @@ pub mod check;
 mod dial;
 mod disconnect;
 mod expiry;
+pub mod http;
 mod pin;
 mod pool;
 mod reconnect;

@@ -1,0 +1,338 @@
+//! The HTTP client of the gateway and its adapters.
+//!
+//! ```text
+//! HttpClient -> tower layers -> hyper-util's pool -> connector (TCP, TLS, Unix socket)
+//! ```
+//!
+//! The client follows no redirects. Only [`HttpClient::send_repeatable`] can send a request twice.
+
+mod body;
+mod connector;
+mod demand;
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::header::{HeaderValue, USER_AGENT};
+use hyper::http::Extensions;
+use hyper::http::uri::PathAndQuery;
+use hyper::{Request, Response, Uri};
+use hyper_util::client::legacy::connect::{Connected, Connection, capture_connection};
+use hyper_util::client::legacy::{self, Client};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use smart_default::SmartDefault;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tower::util::BoxCloneSyncService;
+use tower::{Service as _, ServiceBuilder};
+use tracing::debug;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::metrics::Counter;
+
+pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body};
+use self::connector::HttpConnector;
+pub use self::connector::{HttpEndpoint, HttpStream, HttpTls};
+use self::demand::{CountedStream, Demand};
+use crate::{Disconnect, DisconnectKind, UrlSyntax};
+
+/// The syntax of a server's origin: an `http://` or `https://` URL without a path.
+pub const URLS: UrlSyntax = UrlSyntax {
+    plain_scheme: "http",
+    plain_port: 80,
+    tls_scheme: "https",
+    tls_port: 443,
+    has_path: false,
+    websocket: None,
+};
+
+const AGENT: HeaderValue =
+    HeaderValue::from_static(concat!("weida-gateway/", env!("CARGO_PKG_VERSION")));
+/// A connection that was unused for this long is not used again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A connection of this age is not used again, so that a busy client follows changes of DNS records
+/// and client certificates.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
+/// The largest HTTP/1.1 response head.
+const MAX_HEAD_BYTES: usize = 128 << 10;
+
+/// The settings of an [`HttpClient`].
+#[derive(Debug, SmartDefault)]
+pub struct HttpOptions {
+    /// The TLS settings for an `https` URL.
+    pub tls: HttpTls,
+    /// Whether to use HTTP/2 without negotiation, as gRPC does, instead of HTTP/1.1.
+    pub http2: bool,
+    /// Whether to write `Content-Type` instead of `content-type`, which some servers require.
+    pub title_case_headers: bool,
+    /// The time limit for opening a connection. By default, the caller bounds the time.
+    #[default(Duration::MAX)]
+    pub connect_timeout: Duration,
+    /// The time limit from having a connection to receiving the response's head. By default, the
+    /// caller bounds the time.
+    #[default(Duration::MAX)]
+    pub response_timeout: Duration,
+    /// Counts the connections that are opened for requests.
+    pub connections: Counter,
+}
+
+/// The reason why a request has no response.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// The request was not sent.
+    #[error(
+        "cannot connect: {}{}",
+        .0.reason.replace("broker", "server"),
+        .0.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default()
+    )]
+    Connect(Disconnect),
+    /// [`HttpOptions::response_timeout`] has passed. The request may have arrived.
+    #[error("the server did not respond within {0:?}")]
+    TimedOut(Duration),
+    /// The connection ended, or the response was invalid. The request may have arrived.
+    #[error(
+        "the connection ended without a response: {}",
+        cause.detail.as_deref().unwrap_or(cause.reason)
+    )]
+    Lost {
+        /// The state of the server, if this happens to every request.
+        cause: Disconnect,
+        /// Whether the connection had served a request, so the server may have closed it as idle.
+        was_reused: bool,
+    },
+}
+
+/// A client for one server.
+///
+/// It opens a connection only if it has fewer than it has requests, so a caller limits the
+/// connections by limiting its concurrent requests. They close when the client and the bodies of
+/// its responses have been dropped.
+#[derive(Debug)]
+pub struct HttpClient {
+    origin: Uri,
+    endpoint: Arc<HttpEndpoint>,
+    options: Arc<HttpOptions>,
+    pool: ArcSwap<Pool>,
+}
+
+impl HttpClient {
+    /// Creates a client. It connects on its first request.
+    #[must_use]
+    pub fn new(endpoint: HttpEndpoint, options: HttpOptions) -> Self {
+        let (endpoint, options) = (Arc::new(endpoint), Arc::new(options));
+        Self {
+            origin: endpoint.origin(),
+            pool: ArcSwap::from_pointee(Pool::new(&endpoint, &options)),
+            endpoint,
+            options,
+        }
+    }
+
+    /// Opens a connection and closes it again, without a request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server cannot be reached, or if the TLS handshake fails.
+    pub async fn check_reachable(&self) -> Result<(), Disconnect> {
+        self.pool.load_full().connector.connect().await.map(drop)
+    }
+
+    /// Makes later requests use new connections, which resolve the host name and read the TLS files
+    /// again. The previous connections close when the requests in flight have ended.
+    pub fn reset(&self) {
+        let pool = Pool::new(&self.endpoint, &self.options);
+        self.pool.store(Arc::new(pool));
+    }
+
+    /// Sends a request at most once, and returns when the response's head has arrived. Of the
+    /// request's URI, only the path and the query are used. `Host` and `User-Agent` have defaults.
+    ///
+    /// # Errors
+    ///
+    /// The variant says whether the request may have arrived. An error also [resets](Self::reset)
+    /// the client, because its cause probably affects the other connections.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future closes its HTTP/1.1 connection. The request may have arrived.
+    pub async fn send(
+        &self,
+        mut request: Request<RequestBody>,
+    ) -> Result<Response<ResponseBody>, HttpError> {
+        let (pool, limit) = (self.pool.load_full(), self.options.response_timeout);
+        let counted = pool.demand.count_request();
+        let mut connection = capture_connection(&mut request);
+        let response = ServiceBuilder::new()
+            .map_request(|request| self.add_origin_and_agent(request))
+            .service(&pool.client)
+            .call(request);
+        // The time starts with the connection, so that a slow dial counts as "not sent".
+        let timeout = async {
+            drop(connection.wait_for_connection_metadata().await);
+            sleep(limit).await;
+        };
+        let result = tokio::select! {
+            biased;
+            result = demand::in_request(response) => result.map_err(|error| classify(&error)),
+            () = timeout => Err(HttpError::TimedOut(limit)),
+        };
+        let mut response = result.inspect_err(|_| {
+            if Arc::ptr_eq(&pool, &self.pool.load()) {
+                self.reset();
+            }
+        })?;
+        if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
+            usage.has_served.store(true, Ordering::Relaxed);
+            if usage.opened.elapsed() >= MAX_CONNECTION_AGE
+                && let Some(connected) = &*connection.connection_metadata()
+            {
+                connected.poison();
+            }
+        }
+        // The request lasts, and keeps its connection open, until the body is dropped.
+        let hold_connection = move |error| {
+            _ = (&pool, &counted);
+            error
+        };
+        Ok(response.map(|body| body.map_err(hold_connection).boxed()))
+    }
+
+    /// Sends a request that the server may receive twice. If a reused connection ends without a
+    /// response, the server has probably closed it as idle, and the request is sent once more.
+    ///
+    /// # Errors
+    ///
+    /// See [`send`](Self::send).
+    pub async fn send_repeatable(
+        &self,
+        request: Request<Bytes>,
+    ) -> Result<Response<ResponseBody>, HttpError> {
+        match self.send(request.clone().map(full_body)).await {
+            Err(HttpError::Lost { was_reused, cause }) if was_reused => {
+                debug!(%cause, "reused HTTP connection ended, sending the request again");
+                self.send(request.map(full_body)).await
+            }
+            result => result,
+        }
+    }
+
+    fn add_origin_and_agent(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
+        let mut parts = self.origin.clone().into_parts();
+        let target = request.uri().path_and_query().cloned();
+        parts.path_and_query = Some(target.unwrap_or_else(|| PathAndQuery::from_static("/")));
+        *request.uri_mut() = Uri::from_parts(parts).expect("the URI has all three parts");
+        request.headers_mut().entry(USER_AGENT).or_insert(AGENT);
+        request
+    }
+}
+
+/// The connections of a client between two resets.
+#[derive(Debug)]
+struct Pool {
+    client: Client<BoxCloneSyncService<Uri, TokioIo<CountedStream>, Disconnect>, RequestBody>,
+    connector: Arc<HttpConnector>,
+    demand: Demand,
+    _tasks: DropGuard,
+}
+
+impl Pool {
+    fn new(endpoint: &Arc<HttpEndpoint>, options: &Arc<HttpOptions>) -> Self {
+        let connector = Arc::new(HttpConnector::new(endpoint, options));
+        let (demand, tasks) = (Demand::default(), CancellationToken::new());
+        let shared = (Arc::clone(&connector), demand.clone(), Arc::clone(options));
+        let connect = ServiceBuilder::new()
+            .map_response(TokioIo::new)
+            .service_fn(move |_: Uri| {
+                let (connector, demand, options) = shared.clone();
+                async move {
+                    let counted = demand.wait_to_connect().await;
+                    let counted = counted.ok_or(Disconnect::SHUTDOWN)?;
+                    let stream = connector.connect().await?;
+                    options.connections.inc();
+                    Ok(CountedStream::new(stream, counted))
+                }
+            });
+        // The pool retries a request only if no byte of it was written.
+        let client = Client::builder(PoolExecutor(tasks.clone()))
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .http1_max_buf_size(MAX_HEAD_BYTES)
+            .http1_title_case_headers(options.title_case_headers)
+            .http2_only(options.http2)
+            .build(BoxCloneSyncService::new(connect));
+        Self {
+            client,
+            connector,
+            demand,
+            _tasks: tasks.drop_guard(),
+        }
+    }
+}
+
+/// Runs the tasks of a pool until the pool is dropped.
+#[derive(Clone)]
+struct PoolExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for PoolExecutor {
+    #[expect(clippy::disallowed_methods, reason = "the pool cancels its tasks")]
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
+}
+
+/// The history of a connection. The pool attaches it to each response and error.
+struct Usage {
+    opened: Instant,
+    has_served: AtomicBool,
+}
+
+impl Connection for CountedStream {
+    fn connected(&self) -> Connected {
+        Connected::new().extra(Arc::new(Usage {
+            opened: Instant::now(),
+            has_served: AtomicBool::new(false),
+        }))
+    }
+}
+
+fn find_cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+    std::iter::successors(Some(error), |&error| error.source()).find_map(<dyn Error>::downcast_ref)
+}
+
+/// Decides whether a request that has failed may have arrived.
+fn classify(error: &legacy::Error) -> HttpError {
+    if let Some(disconnect) = find_cause::<Disconnect>(error) {
+        return HttpError::Connect(disconnect.clone());
+    }
+    let protocol_error = find_cause::<hyper::Error>(error);
+    let is_tls = |cause: &&io::Error| cause.get_ref().is_some_and(|e| e.is::<rustls::Error>());
+    let detail = ComponentError::from(error.source().unwrap_or(error));
+    let cause = match find_cause(error).filter(is_tls) {
+        Some(cause) => Disconnect::from_tls_error(cause),
+        None if protocol_error.is_some_and(hyper::Error::is_parse) => Disconnect::new(
+            DisconnectKind::ProtocolError,
+            "the server's response is not valid HTTP/1.1; check the scheme and port of `url`",
+        )
+        .with_detail(detail),
+        None => Disconnect::new(
+            DisconnectKind::Lost,
+            "the server closes connections without a response",
+        )
+        .with_detail(detail),
+    };
+    // hyper reports a request as canceled only if it has not started to write it.
+    let is_unsent = protocol_error.is_some_and(hyper::Error::is_canceled);
+    let Some(connected) = error.connect_info().filter(|_| !is_unsent) else {
+        return HttpError::Connect(cause);
+    };
+    let mut extras = Extensions::new();
+    connected.get_extras(&mut extras);
+    let usage = extras.get::<Arc<Usage>>();
+    let was_reused = usage.is_some_and(|usage| usage.has_served.load(Ordering::Relaxed));
+    HttpError::Lost { cause, was_reused }
+}

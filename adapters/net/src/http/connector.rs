@@ -1,0 +1,144 @@
+//! Opens the byte streams that the HTTP client uses.
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use hyper::Uri;
+use rustls_pki_types::ServerName;
+use smart_default::SmartDefault;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio_rustls::TlsConnector;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::config::{ClientTlsConfig, files};
+
+use super::HttpOptions;
+use crate::{BrokerUrl, Disconnect, DisconnectKind, connect_tcp, tls, with_timeout};
+
+/// A byte stream to an HTTP server.
+pub trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + Debug> HttpStream for T {}
+
+/// The location of an HTTP server.
+#[derive(Debug)]
+pub enum HttpEndpoint {
+    /// An origin in the syntax [`URLS`](super::URLS).
+    Url(BrokerUrl),
+    /// The path of a Unix socket.
+    Unix(PathBuf),
+    /// A stream that is already open. See [`HttpEndpoint::stream`].
+    Stream(Mutex<Option<Box<dyn HttpStream>>>),
+}
+
+impl HttpEndpoint {
+    /// Returns an endpoint that has `stream` as its only connection.
+    #[must_use]
+    pub fn stream(stream: Box<dyn HttpStream>) -> Self {
+        Self::Stream(Mutex::new(Some(stream)))
+    }
+
+    /// Returns the scheme and the authority of requests.
+    pub(super) fn origin(&self) -> Uri {
+        let origin = match self {
+            Self::Url(url) => {
+                let (text, port) = (url.to_string(), if url.tls { ":443" } else { ":80" });
+                // A host that is invalid here does not resolve either.
+                text.strip_suffix(port).unwrap_or(&text).parse().ok()
+            }
+            Self::Unix(_) | Self::Stream(_) => None,
+        };
+        origin.unwrap_or_else(|| Uri::from_static("http://localhost"))
+    }
+}
+
+/// The TLS files of a client, and the way in which it verifies the server.
+#[derive(Debug, Clone, SmartDefault)]
+pub enum HttpTls {
+    /// By chain and host name only. See [`tls::client_config`].
+    #[default]
+    Standard(ClientTlsConfig),
+    /// Also by a pin or a listed certificate. See [`tls::broker_config`].
+    Broker(ClientTlsConfig),
+}
+
+#[derive(Debug)]
+pub(super) struct HttpConnector {
+    endpoint: Arc<HttpEndpoint>,
+    options: Arc<HttpOptions>,
+    /// The TLS settings, and the revision of their files. All connections share them, and can
+    /// resume each other's TLS sessions.
+    tls: Mutex<Option<(Arc<rustls::ClientConfig>, u64)>>,
+}
+
+impl HttpConnector {
+    pub(super) fn new(endpoint: &Arc<HttpEndpoint>, options: &Arc<HttpOptions>) -> Self {
+        Self {
+            endpoint: Arc::clone(endpoint),
+            options: Arc::clone(options),
+            tls: Mutex::default(),
+        }
+    }
+
+    /// Opens a stream within the connect timeout.
+    pub(super) async fn connect(&self) -> Result<Box<dyn HttpStream>, Disconnect> {
+        let unreachable =
+            Disconnect::new(DisconnectKind::Unreachable, "the server cannot be reached");
+        let connect = async {
+            match &*self.endpoint {
+                HttpEndpoint::Url(url) => self.dial(url).await,
+                HttpEndpoint::Unix(path) => match UnixStream::connect(path).await {
+                    Ok(stream) => Ok(Box::new(stream) as Box<dyn HttpStream>),
+                    Err(error) => Err(unreachable.with_detail(error)),
+                },
+                HttpEndpoint::Stream(stream) => stream.lock().await.take().ok_or(unreachable),
+            }
+        };
+        with_timeout(self.options.connect_timeout, Box::pin(connect)).await
+    }
+
+    async fn dial(&self, url: &BrokerUrl) -> Result<Box<dyn HttpStream>, Disconnect> {
+        if !url.tls {
+            return Ok(Box::new(connect_tcp(&url.host, url.port).await?));
+        }
+        let (tls, name) = self.load_tls(&url.host).await.map_err(|error| {
+            let reason = "failed to load the TLS files for this broker";
+            Disconnect::new(DisconnectKind::Tls, reason)
+                .with_detail(error)
+                .broken()
+        })?;
+        let socket = connect_tcp(&url.host, url.port).await?;
+        match tls.connect(name, socket).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(Disconnect::from_tls_error(&error)),
+        }
+    }
+
+    /// Returns the TLS settings. Reads their files if they have changed.
+    async fn load_tls(
+        &self,
+        host: &str,
+    ) -> Result<(TlsConnector, ServerName<'static>), ComponentError> {
+        let (HttpTls::Standard(config) | HttpTls::Broker(config)) = &self.options.tls;
+        let name = ServerName::try_from(config.server_name.as_deref().unwrap_or(host).to_owned())?;
+        let paths = [&config.ca_file, &config.cert_file, &config.key_file];
+        let revision = files::revision(paths.into_iter().filter_map(Option::as_deref));
+        let mut cached = self.tls.lock().await;
+        if let Some((loaded, _)) = cached.as_ref().filter(|(_, read)| *read == revision) {
+            return Ok((Arc::clone(loaded).into(), name));
+        }
+        let options = Arc::clone(&self.options);
+        let load = move || match (&options.tls, options.http2) {
+            (HttpTls::Standard(config), false) => tls::client_config(Some(config), &[]),
+            (HttpTls::Standard(config), true) => tls::client_config(Some(config), &[b"h2"]),
+            (HttpTls::Broker(config), false) => tls::broker_config(Some(config), &[b"http/1.1"]),
+            (HttpTls::Broker(config), true) => tls::broker_config(Some(config), &[b"h2"]),
+        };
+        let loaded = Arc::new(spawn_blocking(load).await??);
+        *cached = Some((Arc::clone(&loaded), revision));
+        Ok((loaded.into(), name))
+    }
+}
