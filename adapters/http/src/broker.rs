@@ -30,7 +30,6 @@ use weida_net::{ServerPool, keep_connected};
 
 use self::client::{Client, ClientMetrics};
 use self::config::Server;
-pub(crate) use self::config::URLS;
 pub use self::config::{
     BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
 };

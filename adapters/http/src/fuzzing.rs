@@ -6,9 +6,10 @@ use std::time::UNIX_EPOCH;
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use weida_bridge::{Captures, Headers, Template};
+use weida_net::http::URLS;
 
 use crate::broker::request::{PATHS, encode_path};
-use crate::broker::{URLS, response};
+use crate::broker::response;
 use crate::listener::{TOPICS, login, topic};
 use crate::{headers, percent};
 

@@ -4,7 +4,6 @@
 //! `POST /topic` into a message. Both use HTTP/1.1, through hyper. `docs/protocols/http.md` in the
 //! repository describes their behaviour.
 
-mod body;
 mod broker;
 pub mod fuzzing;
 mod headers;

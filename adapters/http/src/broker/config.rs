@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use http::header::{AUTHORIZATION, USER_AGENT};
+use http::header::AUTHORIZATION;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
@@ -20,21 +20,13 @@ use weida_bridge::config::{
     Section, Size, Time, is_secret,
 };
 use weida_bridge::report;
-use weida_net::{BrokerUrl, UrlSyntax, check};
+use weida_net::http::URLS;
+use weida_net::{BrokerUrl, check};
 
 use crate::headers::is_framing;
 
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
-
-pub(crate) const URLS: UrlSyntax = UrlSyntax {
-    plain_scheme: "http",
-    plain_port: 80,
-    tls_scheme: "https",
-    tls_port: 443,
-    has_path: false,
-    websocket: None,
-};
 
 /// The keys that an HTTP server has in addition to those of all brokers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -205,8 +197,7 @@ impl BrokerOptions {
             .as_ref()
             .map(|token| format!("Bearer {}", token.current().expose()));
         let login = basic.or(bearer);
-        let agent = concat!("weida-gateway/", env!("CARGO_PKG_VERSION"));
-        let mut fields = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
+        let mut fields = HeaderMap::new();
         let mut insert = |name: &str, text: &str, is_sensitive| {
             let field = HeaderName::try_from(name).map_err(|_| InvalidHeader::Name(name.into()))?;
             if is_framing(field.as_str()) && field != http::header::HOST {

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
-use http_body_util::Full;
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use weida_bridge::{
@@ -179,7 +178,7 @@ impl RequestEncoder {
         &self,
         target: &Uri,
         messages: &[Delivery],
-    ) -> Result<Request<Full<Bytes>>, EncodeError> {
+    ) -> Result<Request<Bytes>, EncodeError> {
         let configured = self.server.fields();
         let mut fields = HeaderMap::with_capacity(configured.len() + 5);
         let body = match self.format {
@@ -189,7 +188,7 @@ impl RequestEncoder {
         for (name, value) in &*configured {
             fields.insert(name, value.clone());
         }
-        let mut request = Request::new(Full::new(body));
+        let mut request = Request::new(body);
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = target.clone();
         *request.headers_mut() = fields;

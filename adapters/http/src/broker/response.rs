@@ -7,8 +7,9 @@ use http::header::{DATE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, StatusCode, Uri};
 use weida_bridge::{DropCause, Outcome, Refusal, Untrusted};
 use weida_net::BrokerUrl;
+use weida_net::http::URLS;
 
-use super::config::{URLS, split_url};
+use super::config::split_url;
 
 /// The longest `Retry-After` that is obeyed.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);

@@ -12,12 +12,12 @@ use weida_bridge::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
 };
 use weida_net::Disconnect;
+use weida_net::http::{BodyError, HttpError};
 
-use super::client::{BodyLimit, Client, Response, SendError};
+use super::client::{BodyLimit, Client, Response};
 use super::outbox::Batch;
 use super::request::RequestEncoder;
 use super::response;
-use crate::body::BodyError;
 use crate::headers;
 
 /// The most redirects that one request follows.
@@ -230,12 +230,17 @@ impl Sender {
     ///
     /// The route dead-letters a message that is `Indeterminate` several times in a row. That must
     /// not happen while the server is slow, or down behind a proxy that still accepts connections.
-    async fn classify(&self, error: SendError) -> Box<Failure> {
-        let mut failure = Failure::new(Outcome::Unavailable, &error);
+    async fn classify(&self, error: HttpError) -> Box<Failure> {
+        let reason = match &error {
+            HttpError::Connect(disconnect) => disconnect.to_string(),
+            HttpError::TimedOut(_) => format!("{error}; see `http.request_timeout`"),
+            HttpError::Lost { .. } => error.to_string(),
+        };
+        let mut failure = Failure::new(Outcome::Unavailable, reason);
         match error {
-            SendError::Connect(disconnect) => failure.disconnect = Some(disconnect),
-            SendError::TimedOut(_) => failure.may_have_arrived = true,
-            SendError::Lost { was_reused, .. } => {
+            HttpError::Connect(disconnect) => failure.disconnect = Some(disconnect),
+            HttpError::TimedOut(_) => failure.may_have_arrived = true,
+            HttpError::Lost { was_reused, .. } => {
                 if !was_reused {
                     failure.disconnect = self.client.probe().await.err();
                 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, interval, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use weida_bridge::engine::Ordering;
 use weida_bridge::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
@@ -19,8 +19,6 @@ use super::outbox::{NextRequest, Outbox};
 use super::request::RequestEncoder;
 use super::sender::{Sender, SentBatch};
 
-/// The interval at which idle connections are checked.
-const IDLE_CHECK: Duration = Duration::from_secs(5);
 /// After this many timeouts and 502, 503 or 504 responses in a row, a route tries the next address.
 const FAILOVER_AFTER: u32 = 3;
 /// The delay is short, because a single message may be the cause.
@@ -62,7 +60,7 @@ impl Connector for RouteConnector {
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
         let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics));
         // A connection without a request would occupy a worker of a simple server.
-        drop(client.dial().await?);
+        client.http.check_reachable().await?;
         Ok(client)
     }
 
@@ -140,7 +138,7 @@ impl RouteSink {
         };
         self.handle.set_state(ConnectionState::Connected);
         let (mut requests, mut received) = (FuturesUnordered::new(), Vec::new());
-        let (mut stop, mut idle_check) = (pin!(stop_requested(link)), interval(IDLE_CHECK));
+        let mut stop = pin!(stop_requested(link));
         loop {
             if requests.is_empty()
                 && let Some(disconnect) = self.stopping.take()
@@ -189,7 +187,6 @@ impl RouteSink {
                     }
                 }
                 () = async { sleep_until(wake_at.unwrap_or(now)).await }, if wake_at.is_some() => {}
-                now = idle_check.tick() => sender.client.close_idle(now),
             }
         }
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::header::ORIGIN;
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, StatusCode};
+use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
@@ -18,6 +19,7 @@ use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
 use super::login::Session;
@@ -25,7 +27,6 @@ use super::publish::{RouteSource, publish};
 use super::response::{self, Response};
 use super::server::{FREE_BODY_BYTES, Settings};
 use super::topic::{self, InvalidPath, TOPICS};
-use crate::body::{self, BodyError};
 use crate::headers::{self, TRACEPARENT, TRACESTATE};
 
 /// The time that each byte adds to the deadline of its body. The slowest upload is 1 kB/s.
@@ -181,12 +182,14 @@ impl Connection {
         let (mut payload, mut memory) = (Vec::new(), None::<SemaphorePermit<'_>>);
         let mut deadline = Instant::now() + settings.handshake_timeout();
         loop {
-            let chunk = timeout_at(deadline, body::next_chunk(&mut body)).await;
-            let chunk = chunk.map_err(|_| RequestError::TooSlow)?;
-            let Some(chunk) = chunk.map_err(BodyError::from)? else {
+            let frame = timeout_at(deadline, body.frame()).await;
+            let frame = frame.map_err(|_| RequestError::TooSlow)?;
+            let Some(frame) = frame.transpose().map_err(BodyError::from)? else {
                 // The route counts only the length toward its buffer.
                 return Ok((payload.into_boxed_slice().into(), memory));
             };
+            // Trailers are ignored.
+            let chunk = frame.into_data().unwrap_or_default();
             let size = payload.len() + chunk.len();
             if size > limit {
                 return Err(BodyError::TooLarge(limit).into());
