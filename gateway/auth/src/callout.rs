@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use hyper::StatusCode;
+use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -14,9 +14,9 @@ use weida_net::UrlError;
 
 use crate::cache::Cache;
 use crate::claims;
-use crate::config::{CalloutConfig, tls_config};
+use crate::config::CalloutConfig;
 use crate::fair_semaphore::FairSemaphore;
-use crate::http::{HttpClient, HttpError};
+use crate::http::{JsonEndpoint, RequestError};
 
 /// The most concurrent requests that are younger than [`SLOW_REQUEST`].
 const MAX_REQUESTS: usize = 64;
@@ -36,7 +36,7 @@ const REJECTED: LoginError = LoginError::Denied("the authentication server rejec
 /// The client of one authentication server.
 pub(crate) struct Callout {
     pub(crate) config: CalloutConfig,
-    client: HttpClient,
+    endpoint: JsonEndpoint,
     permits: Arc<FairSemaphore>,
     cache: Cache<Identity>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Callout {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CalloutError {
     #[error(transparent)]
-    Http(#[from] HttpError),
+    Http(#[from] RequestError),
     #[error("no response within the timeout")]
     Timeout,
     #[error("too many logins are waiting")]
@@ -69,7 +69,7 @@ impl Callout {
     pub(crate) fn new(config: &CalloutConfig) -> Result<Self, UrlError> {
         Ok(Self {
             config: config.clone(),
-            client: HttpClient::new(&config.url, tls_config(config.ca_file.as_ref()))?,
+            endpoint: JsonEndpoint::new(&config.url, config.ca_file.as_ref())?,
             permits: FairSemaphore::new(MAX_REQUESTS, MAX_WAITING),
             cache: Cache::new(MAX_CACHED),
         })
@@ -95,7 +95,7 @@ impl Callout {
         let result = timeout(self.config.timeout.get(), self.ask(login, body)).await;
         let decision = result.unwrap_or(Err(CalloutError::Timeout));
         let identity = decision.map_err(|error| {
-            warn!(code = "SEC001", server = %self.client.server(), %error, "login callout failed");
+            warn!(code = "SEC001", server = %self.endpoint.server, %error, "login callout failed");
             LoginError::Unavailable("the authentication server is unavailable")
         })?;
         let identity = identity.ok_or(REJECTED)?;
@@ -112,7 +112,7 @@ impl Callout {
         let permit = permit.await.ok_or(CalloutError::Busy)?;
         let token = self.config.token.as_ref().map(Secret::current);
         let token = token.as_ref().map(Secret::expose);
-        let mut request = Box::pin(self.client.request(Some(body.into()), token));
+        let mut request = Box::pin(self.endpoint.request(Some(body.into()), token));
         let response = timeout(SLOW_REQUEST, &mut request).await;
         drop(permit);
         let (status, body) = match response {

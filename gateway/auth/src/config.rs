@@ -5,12 +5,10 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::{
-    ClientTlsConfig, DAY, Diagnostics, FilePath, OneOrMany, Secret, Section, Time, files,
-};
+use weida_bridge::config::{DAY, Diagnostics, FilePath, OneOrMany, Secret, Section, Time, files};
 use weida_bridge::report;
 
-use crate::http::Endpoint;
+use crate::http::parse_url;
 use crate::jwt::{KeySet, MIN_SECRET_BYTES};
 use crate::passwd::{PasswdError, PasswordFile};
 
@@ -145,14 +143,6 @@ impl JwtConfig {
     }
 }
 
-/// Returns the TLS settings that trust the authorities in `ca_file`.
-pub(crate) fn tls_config(ca_file: Option<&FilePath>) -> ClientTlsConfig {
-    ClientTlsConfig {
-        ca_file: ca_file.cloned(),
-        ..ClientTlsConfig::default()
-    }
-}
-
 fn check_exactly_one(keys: &[&str; 3], section: &Section, out: &mut Diagnostics) {
     let forms = |key: &str| ["", "_env", "_file"].map(|suffix| format!("{key}{suffix}"));
     let is_set = |key: &&&str| forms(key).iter().any(|form| section.has(form));
@@ -193,9 +183,9 @@ fn check_url(
     if let Some(path) = ca_file {
         weida_net::check::certificates(path, section.value("ca_file"), out);
     }
-    let endpoint = Endpoint::parse(url).inspect_err(|error| {
+    let parsed = parse_url(url).inspect_err(|error| {
         report!(out, error "E044" at section.key(key).without_excerpt(), "invalid `{key}`: {error}";
             help: "write https://HOST/PATH");
     });
-    endpoint.is_ok_and(|endpoint| endpoint.is_exposed())
+    parsed.is_ok_and(|(server, _)| !server.tls && !server.is_loopback())
 }

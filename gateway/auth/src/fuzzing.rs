@@ -1,7 +1,7 @@
 //! The body of the fuzz target `credentials`.
 
 use data_encoding::BASE64URL_NOPAD;
-use hyper::StatusCode;
+use http::StatusCode;
 use ring::hmac;
 use weida_bridge::config::Secret;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hyper::StatusCode;
+use http::StatusCode;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::warn;
@@ -17,8 +17,7 @@ use weida_bridge::config::FilePath;
 use weida_net::UrlError;
 
 use super::keys::{KeyError, KeySet};
-use crate::config::tls_config;
-use crate::http::{HttpClient, HttpError};
+use crate::http::{JsonEndpoint, RequestError};
 
 /// The time after which keys are fetched again.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
@@ -34,7 +33,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The keys at one URL.
 pub(crate) struct Jwks {
-    client: HttpClient,
+    endpoint: JsonEndpoint,
     state: watch::Sender<State>,
     wanted: Notify,
     /// Whether a fetch was requested that no login waits for.
@@ -51,7 +50,7 @@ struct State {
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
-    Http(#[from] HttpError),
+    Http(#[from] RequestError),
     #[error("no response within {} s", FETCH_TIMEOUT.as_secs())]
     Timeout,
     #[error("status {0}, but expected 200")]
@@ -63,7 +62,7 @@ enum FetchError {
 impl Jwks {
     pub(super) fn new(url: &str, ca_file: Option<&FilePath>) -> Result<Self, UrlError> {
         Ok(Self {
-            client: HttpClient::new(url, tls_config(ca_file))?,
+            endpoint: JsonEndpoint::new(url, ca_file)?,
             state: watch::Sender::default(),
             wanted: Notify::new(),
             is_stale: AtomicBool::new(false),
@@ -109,7 +108,7 @@ impl Jwks {
             let result = timeout(FETCH_TIMEOUT, Box::pin(self.fetch())).await;
             let result = result.unwrap_or(Err(FetchError::Timeout));
             let keys = result.inspect_err(|error| {
-                let server = self.client.server();
+                let server = &self.endpoint.server;
                 warn!(code = "SEC002", %server, %error, "failed to fetch the token keys");
             });
             let previous = self.keys();
@@ -126,7 +125,7 @@ impl Jwks {
     }
 
     async fn fetch(&self) -> Result<KeySet, FetchError> {
-        match self.client.request(None, None).await? {
+        match self.endpoint.request(None, None).await? {
             (StatusCode::OK, body) => Ok(KeySet::parse_published(&body)?),
             (status, _) => Err(FetchError::Status(status)),
         }
