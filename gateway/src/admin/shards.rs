@@ -16,15 +16,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Ve
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http_body_util::BodyExt as _;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ServiceListener, ShardNetwork};
+use weida_net::http::{HttpClient, HttpEndpoint, HttpOptions};
 
 use super::access::{AccessControl, Caller};
 use super::listener::{CONNECTION_LIFETIME, ClientInfo};
@@ -90,8 +89,6 @@ impl Scope {
 #[derive(Clone, Debug)]
 pub(super) struct ShardClient {
     state: Arc<GatewayState>,
-    /// One task for each request, which ends with its response.
-    connections: TaskTracker,
     streams: Arc<Semaphore>,
 }
 
@@ -99,7 +96,6 @@ impl ShardClient {
     pub(super) fn new(state: Arc<GatewayState>) -> Self {
         Self {
             state,
-            connections: TaskTracker::new(),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
         }
     }
@@ -138,12 +134,10 @@ impl ShardClient {
             .ok_or_else(|| self.unreachable(shard))?;
         let channel = timeout(CONNECT_TIMEOUT, network.connect(shard, SERVICE)).await;
         let channel = channel.map_err(|_timeout| self.unreachable(shard))?;
-        let exchange = async {
-            let (mut sender, connection) = http1::handshake(TokioIo::new(channel)).await?;
-            self.connections.spawn(connection);
-            sender.send_request(request).await
-        };
-        match timeout(CONNECTION_LIFETIME, exchange).await {
+        let endpoint = HttpEndpoint::stream(Box::new(channel));
+        let client = HttpClient::new(endpoint, HttpOptions::default());
+        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+        match timeout(CONNECTION_LIFETIME, Box::pin(client.send(request))).await {
             Ok(Ok(mut response)) => {
                 for hop_by_hop in [header::CONNECTION, header::TRANSFER_ENCODING] {
                     response.headers_mut().remove(hop_by_hop);
