@@ -3,24 +3,17 @@
 use std::fmt;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST};
+use http_body_util::BodyExt as _;
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE};
 use hyper::{Request, Response, Uri};
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
 use weida_bridge::config::ClientTlsConfig;
+use weida_net::http::{
+    self, HttpClient, HttpEndpoint, HttpOptions, HttpTls, ResponseBody, URLS, full_body,
+};
 
 /// The time limit of a request that only reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,25 +55,35 @@ pub(super) struct TlsFiles {
     key_file: Option<PathBuf>,
 }
 
-impl TlsFiles {
-    fn connector(&self) -> Result<TlsConnector, BoxError> {
-        let ca_file = self.ca_file.clone();
-        let config = ClientTlsConfig {
-            ca_file: Some(ca_file.ok_or("an https URL requires `--ca-file`")?.into()),
-            cert_file: self.cert_file.clone().map(Into::into),
-            key_file: self.key_file.clone().map(Into::into),
-            ..ClientTlsConfig::default()
-        };
-        Ok(Arc::new(weida_net::tls::client_config(Some(&config), &[])?).into())
-    }
-}
-
 /// The location of an admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AdminEndpoint {
     /// `http://HOST:PORT` or `https://HOST:PORT`.
     Url(String, TlsFiles),
     Socket(PathBuf),
+}
+
+impl AdminEndpoint {
+    fn client(&self) -> Result<HttpClient, BoxError> {
+        let mut options = HttpOptions::default();
+        let endpoint = match self {
+            Self::Socket(path) => HttpEndpoint::Unix(path.clone()),
+            Self::Url(url, files) => {
+                let url = URLS.parse(url)?;
+                if url.tls && files.ca_file.is_none() {
+                    return Err("an https URL requires `--ca-file`".into());
+                }
+                options.tls = HttpTls::Standard(ClientTlsConfig {
+                    ca_file: files.ca_file.clone().map(Into::into),
+                    cert_file: files.cert_file.clone().map(Into::into),
+                    key_file: files.key_file.clone().map(Into::into),
+                    ..ClientTlsConfig::default()
+                });
+                HttpEndpoint::Url(url)
+            }
+        };
+        Ok(HttpClient::new(endpoint, options))
+    }
 }
 
 impl fmt::Display for AdminEndpoint {
@@ -120,7 +123,7 @@ pub(super) fn read_lines<T>(
     token: Option<&str>,
     mut on_line: impl FnMut(&[u8]) -> ControlFlow<T>,
 ) -> Result<Result<T, HttpResponse>, HttpError> {
-    let read = async |mut response: Response<Incoming>, deadline| {
+    let read = async |mut response: Response<ResponseBody>, deadline| {
         if !response.status().is_success() {
             return read_body(response, deadline).await.map(Err);
         }
@@ -151,12 +154,11 @@ fn exchange<T>(
     method: Method<'_>,
     path: &str,
     token: Option<&str>,
-    read: impl AsyncFnOnce(Response<Incoming>, Instant) -> Result<T, BoxError>,
+    read: impl AsyncFnOnce(Response<ResponseBody>, Instant) -> Result<T, BoxError>,
 ) -> Result<T, HttpError> {
-    let host = match endpoint {
-        AdminEndpoint::Url(url, _) => host(url)?,
-        AdminEndpoint::Socket(_) => "localhost",
-    };
+    if let AdminEndpoint::Url(url, _) = endpoint {
+        host(url)?;
+    }
     let (request, body, limit) = match method {
         Method::Get => (Request::get(path), "", READ_TIMEOUT),
         Method::Delete => (Request::delete(path), "", ACTION_TIMEOUT),
@@ -165,19 +167,19 @@ fn exchange<T>(
             (request, body, ACTION_TIMEOUT)
         }
     };
-    let mut request = request.header(HOST, host).header(CONNECTION, "close");
+    let mut request = request.header(CONNECTION, "close");
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
     let run = || -> Result<T, BoxError> {
-        let request = request.body(Full::from(body.to_owned()))?;
+        let request = request.body(full_body(body.to_owned().into()))?;
+        let client = endpoint.client()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let result = runtime.block_on(async {
-            let (deadline, mut connection) = (Instant::now() + limit, JoinSet::new());
-            let response = Box::pin(connect_and_send(endpoint, host, request, &mut connection));
-            let response = timeout_at(deadline, response).await;
+            let deadline = Instant::now() + limit;
+            let response = timeout_at(deadline, Box::pin(client.send(request))).await;
             let response = response.map_err(|_| format!("no response within {limit:?}"))??;
             read(response, deadline).await
         });
@@ -191,46 +193,17 @@ fn exchange<T>(
     })
 }
 
-async fn connect_and_send(
-    endpoint: &AdminEndpoint,
-    host: &str,
-    request: Request<Full<Bytes>>,
-    tasks: &mut JoinSet<hyper::Result<()>>,
-) -> Result<Response<Incoming>, BoxError> {
-    match endpoint {
-        AdminEndpoint::Socket(path) => send(UnixStream::connect(path).await?, request, tasks).await,
-        AdminEndpoint::Url(url, files) if url.starts_with("https:") => {
-            let stream = TcpStream::connect(host).await?;
-            let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-            let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
-            let stream = files.connector()?.connect(name, stream).await?;
-            send(stream, request, tasks).await
-        }
-        AdminEndpoint::Url(..) => send(TcpStream::connect(host).await?, request, tasks).await,
-    }
-}
-
-/// Sends a request. The connection runs in `tasks`, and reports its errors through the response.
-async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-    tasks: &mut JoinSet<hyper::Result<()>>,
-) -> Result<Response<Incoming>, BoxError> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tasks.spawn(connection);
-    Ok(sender.send_request(request).await?)
-}
-
 async fn read_body(
-    response: Response<Incoming>,
+    response: Response<ResponseBody>,
     deadline: Instant,
 ) -> Result<HttpResponse, BoxError> {
-    let (head, body) = response.into_parts();
-    let body = timeout_at(deadline, Limited::new(body, MAX_RESPONSE_BYTES).collect()).await;
-    let body = body.map_err(|_| "the response did not end in time")??;
+    let (status, mut body) = (response.status(), Vec::new());
+    let read = http::read_body(response.into_body(), MAX_RESPONSE_BYTES, &mut body);
+    let read = timeout_at(deadline, read).await;
+    read.map_err(|_| "the response did not end in time")??;
     Ok(HttpResponse {
-        status: head.status.as_u16(),
-        body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        status: status.as_u16(),
+        body: String::from_utf8_lossy(&body).into_owned(),
     })
 }
 
