@@ -4,21 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::{http1, http2};
-use hyper::header::{CONTENT_TYPE, HOST, TE};
+use hyper::header::{CONTENT_TYPE, TE};
 use hyper::{Request, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use prost::Message as _;
-use rustls_pki_types::ServerName;
-use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
 use weida_bridge::config::ClientTlsConfig;
+use weida_net::UrlError;
+use weida_net::http::{
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, read_body,
+};
 
 use crate::config::{Otlp, OtlpProtocol};
 
@@ -31,15 +28,17 @@ const HTTP_PATH: &str = "/v1/traces";
 /// Length of a gRPC message's prefix: the compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
 /// An error while exporting spans.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExportError {
-    #[error("connection failed")]
-    Connect(#[source] BoxError),
-    #[error("the request was interrupted")]
-    Interrupted(#[source] BoxError),
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error("the spans do not fit into a request")]
+    TooLarge,
+    #[error(transparent)]
+    Request(#[from] HttpError),
+    #[error("cannot read the response: {0}")]
+    Body(BodyError),
     #[error("no response within {EXPORT_TIMEOUT:?}")]
     Timeout,
     #[error("the collector returned HTTP {0}")]
@@ -52,7 +51,7 @@ pub(super) enum ExportError {
 
 /// A client that connects on first use and reuses its connection.
 #[derive(Default)]
-pub(super) struct OtlpClient(Option<Connection>);
+pub(super) struct OtlpClient(Option<(Arc<Otlp>, HttpClient)>);
 
 impl OtlpClient {
     /// Exports spans, and returns how many of them the collector rejected.
@@ -61,143 +60,81 @@ impl OtlpClient {
         config: &Arc<Otlp>,
         spans: &ExportTraceServiceRequest,
     ) -> Result<u64, ExportError> {
-        let mut open = self
-            .0
-            .take()
-            .filter(|connection| Arc::ptr_eq(&connection.config, config));
-        let exported = async {
-            loop {
-                let is_reused = open.is_some();
-                let mut connection = match open.take() {
-                    Some(connection) => connection,
-                    None => Connection::connect(config)
-                        .await
-                        .map_err(ExportError::Connect)?,
-                };
-                match connection.export(spans).await {
-                    // The collector may have closed an idle connection, so retry on a new one.
-                    Err(ExportError::Interrupted(_)) if is_reused => {}
-                    result => return result.inspect(|_| self.0 = Some(connection)),
-                }
-            }
+        let client = match self.0.take() {
+            Some((current, client)) if Arc::ptr_eq(&current, config) => client,
+            Some(_) | None => client_for(config)?,
         };
-        let result = timeout(EXPORT_TIMEOUT, Box::pin(exported)).await;
-        result.unwrap_or(Err(ExportError::Timeout))
+        let result = timeout(EXPORT_TIMEOUT, Box::pin(send(&client, config, spans))).await;
+        let rejected = result.unwrap_or(Err(ExportError::Timeout))?;
+        // After a failure, the next export uses a new connection.
+        self.0 = Some((Arc::clone(config), client));
+        Ok(rejected)
     }
 }
 
-struct Connection {
-    config: Arc<Otlp>,
-    sender: RequestSender,
-    _driver: JoinSet<hyper::Result<()>>,
-}
-
-enum RequestSender {
-    Grpc(http2::SendRequest<Full<Bytes>>),
-    Http(http1::SendRequest<Full<Bytes>>),
-}
-
-impl Connection {
-    async fn connect(config: &Arc<Otlp>) -> Result<Self, BoxError> {
-        let url = &config.endpoint;
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_tls = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let socket = weida_net::connect_tcp(host, port).await?;
-        let stream = TokioIo::new(if is_tls {
-            let name = ServerName::try_from(host.to_owned())?;
-            Either::Left(tls(config).await?.connect(name, socket).await?)
-        } else {
-            Either::Right(socket)
-        });
-        let mut driver = JoinSet::new();
-        let sender = match config.protocol {
-            OtlpProtocol::Grpc => {
-                let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
-                driver.spawn(connection);
-                RequestSender::Grpc(sender)
-            }
-            OtlpProtocol::HttpProtobuf => {
-                let (sender, connection) = http1::handshake(stream).await?;
-                driver.spawn(connection);
-                RequestSender::Http(sender)
-            }
-        };
-        Ok(Self {
-            config: Arc::clone(config),
-            sender,
-            _driver: driver,
-        })
-    }
-
-    async fn export(&mut self, spans: &ExportTraceServiceRequest) -> Result<u64, ExportError> {
-        let response = self.send(spans).await.map_err(ExportError::Interrupted)?;
-        let (head, body) = response.into_parts();
-        if !head.status.is_success() {
-            return Err(ExportError::Http(head.status));
-        }
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map_err(ExportError::Interrupted)?;
-        let mut prefix_bytes = 0;
-        if matches!(self.sender, RequestSender::Grpc(_)) {
-            // An error response has no body, and has its status in the headers.
-            let status = body.trailers().unwrap_or(&head.headers).get("grpc-status");
-            match status.and_then(|value| value.to_str().ok()?.parse().ok()) {
-                Some(0) => prefix_bytes = GRPC_PREFIX_BYTES,
-                Some(code) => return Err(ExportError::Grpc(code)),
-                None => return Err(ExportError::NotGrpc),
-            }
-        }
-        let body = body.to_bytes();
-        let decoded =
-            ExportTraceServiceResponse::decode(body.get(prefix_bytes..).unwrap_or_default());
-        let partial = decoded.ok().and_then(|response| response.partial_success);
-        Ok(partial.map_or(0, |partial| {
-            u64::try_from(partial.rejected_spans).unwrap_or(0)
-        }))
-    }
-
-    async fn send(
-        &mut self,
-        spans: &ExportTraceServiceRequest,
-    ) -> Result<hyper::Response<hyper::body::Incoming>, BoxError> {
-        let url = &self.config.endpoint;
-        let authority = url.authority().map_or("", |authority| authority.as_str());
-        Ok(match &mut self.sender {
-            RequestSender::Grpc(sender) => {
-                let mut body = vec![0];
-                body.put_u32(spans.encoded_len().try_into()?);
-                spans.encode(&mut body)?;
-                let scheme = url.scheme_str().unwrap_or("http");
-                let request = Request::post(format!("{scheme}://{authority}{GRPC_METHOD}"))
-                    .header(CONTENT_TYPE, "application/grpc")
-                    .header(TE, "trailers")
-                    .body(body.into())?;
-                sender.ready().await?;
-                sender.send_request(request).await?
-            }
-            RequestSender::Http(sender) => {
-                let base = url.path().trim_end_matches('/').trim_end_matches(HTTP_PATH);
-                let request = Request::post(format!("{base}{HTTP_PATH}"))
-                    .header(HOST, authority)
-                    .header(CONTENT_TYPE, "application/x-protobuf")
-                    .body(spans.encode_to_vec().into())?;
-                sender.ready().await?;
-                sender.send_request(request).await?
-            }
-        })
-    }
-}
-
-async fn tls(config: &Otlp) -> Result<TlsConnector, BoxError> {
-    let files = ClientTlsConfig {
-        ca_file: config.ca_file.clone(),
-        ..ClientTlsConfig::default()
+fn client_for(config: &Otlp) -> Result<HttpClient, UrlError> {
+    let url = &config.endpoint;
+    let authority = url.authority().map_or("", |authority| authority.as_str());
+    let server = URLS.parse_authority(authority, url.scheme_str() == Some("https"))?;
+    let options = HttpOptions {
+        tls: HttpTls::Standard(ClientTlsConfig {
+            ca_file: config.ca_file.clone(),
+            ..ClientTlsConfig::default()
+        }),
+        http2: config.protocol == OtlpProtocol::Grpc,
+        ..HttpOptions::default()
     };
-    let alpn: &[&[u8]] = match config.protocol {
-        OtlpProtocol::Grpc => &[b"h2"],
-        OtlpProtocol::HttpProtobuf => &[],
+    Ok(HttpClient::new(HttpEndpoint::Url(server), options))
+}
+
+/// Returns `None` if the body or the path is too long.
+fn encode(config: &Otlp, spans: &ExportTraceServiceRequest) -> Option<Request<Bytes>> {
+    let mut body = Vec::new();
+    let request = match config.protocol {
+        OtlpProtocol::Grpc => {
+            body.put_u8(0);
+            body.put_u32(spans.encoded_len().try_into().ok()?);
+            Request::post(GRPC_METHOD)
+                .header(CONTENT_TYPE, "application/grpc")
+                .header(TE, "trailers")
+        }
+        OtlpProtocol::HttpProtobuf => {
+            let path = config.endpoint.path().trim_end_matches('/');
+            let base = path.trim_end_matches(HTTP_PATH);
+            Request::post(format!("{base}{HTTP_PATH}"))
+                .header(CONTENT_TYPE, "application/x-protobuf")
+        }
     };
-    let tls = spawn_blocking(move || weida_net::tls::client_config(Some(&files), alpn));
-    Ok(Arc::new(tls.await??).into())
+    spans.encode(&mut body).ok()?;
+    request.body(body.into()).ok()
+}
+
+async fn send(
+    client: &HttpClient,
+    config: &Otlp,
+    spans: &ExportTraceServiceRequest,
+) -> Result<u64, ExportError> {
+    let request = encode(config, spans).ok_or(ExportError::TooLarge)?;
+    let (head, incoming) = client.send_repeatable(request).await?.into_parts();
+    if !head.status.is_success() {
+        return Err(ExportError::Http(head.status));
+    }
+    let (mut body, mut prefix_bytes) = (Vec::new(), 0);
+    let trailers = read_body(incoming, MAX_RESPONSE_BYTES, &mut body).await;
+    let trailers = trailers.map_err(ExportError::Body)?;
+    if config.protocol == OtlpProtocol::Grpc {
+        // An error response has no body, and has its status in the headers.
+        let fields = trailers.unwrap_or(head.headers);
+        let status = fields.get("grpc-status");
+        match status.and_then(|value| value.to_str().ok()?.parse().ok()) {
+            Some(0) => prefix_bytes = GRPC_PREFIX_BYTES,
+            Some(code) => return Err(ExportError::Grpc(code)),
+            None => return Err(ExportError::NotGrpc),
+        }
+    }
+    let decoded = ExportTraceServiceResponse::decode(body.get(prefix_bytes..).unwrap_or_default());
+    let partial = decoded.ok().and_then(|response| response.partial_success);
+    Ok(partial.map_or(0, |partial| {
+        u64::try_from(partial.rejected_spans).unwrap_or(0)
+    }))
 }
