@@ -42,3 +42,18 @@ fn libraries_do_not_use_the_default_crypto_provider() {
     uses.retain(|location| !location.contains("tests"));
     assert_eq!(uses, [""; 0]);
 }
+
+/// All other product code sends its requests with `weida_net::http`.
+#[test]
+fn one_file_opens_http_connections() {
+    let mut uses = find(&[
+        "hyper::client",
+        "hyper_util::client",
+        "client::conn::",
+        "client::legacy",
+    ]);
+    uses.retain(|location| !location.contains("tests"));
+    let mut files = Vec::from_iter(uses.iter().filter_map(|place| place.split(':').next()));
+    files.dedup();
+    assert_eq!(files, ["adapters/net/src/http.rs"]);
+}
