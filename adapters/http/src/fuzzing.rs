@@ -8,10 +8,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use weida_bridge::{Captures, Headers, Template};
 use weida_net::http::URLS;
 
-use crate::broker::request::{PATHS, encode_path};
-use crate::broker::response;
-use crate::listener::{TOPICS, login, topic};
-use crate::{headers, percent};
+use crate::client::response;
+use crate::codec::{is_framing, percent};
+use crate::listener::login;
+use crate::routes::headers;
+use crate::routes::sink::request::{PATHS, encode_path};
+use crate::routes::topic::{self, TOPICS};
 
 /// Splits `data` into its first line, and the lines that are valid fields.
 fn head(data: &[u8]) -> (&[u8], HeaderMap) {
@@ -78,7 +80,7 @@ pub fn http_message(data: &[u8]) {
     }
     let mut fields = HeaderMap::new();
     headers::write(&message, &mut fields).expect("two headers fit");
-    assert!(!fields.keys().any(|name| headers::is_framing(name.as_str())));
+    assert!(!fields.keys().any(|name| is_framing(name.as_str())));
 
     let template = Template::parse("/a/{meta.v}/b", &PATHS).expect("a valid template");
     let rendered = template.render(&Captures::new(&TOPICS, "#", "t").headers(&message));

@@ -4,28 +4,19 @@
 //! `POST /topic` into a message. Both use HTTP/1.1, through hyper. `docs/protocols/http.md` in the
 //! repository describes their behaviour.
 
-mod broker;
+mod adapter;
+mod client;
+mod codec;
+mod config;
 pub mod fuzzing;
-mod headers;
 mod listener;
 pub mod metrics;
-mod percent;
+mod routes;
 #[cfg(test)]
 mod tests;
 
-use weida_bridge::adapter::AnyAdapter;
-
-pub use self::broker::{
-    BatchConfig, BatchFormat, BrokerOptions, HttpBroker, HttpOptions, Method, SecretHeader,
-    SinkConfig,
+pub use self::adapter::{HttpBroker, HttpListener, ListenerHandle, adapters};
+pub use self::config::broker::{
+    BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
 };
-pub use self::listener::{HttpListener, ListenerHandle, SourceConfig};
-
-/// Returns the adapters for HTTP listeners and HTTP servers.
-#[must_use]
-pub fn adapters() -> Vec<AnyAdapter> {
-    vec![
-        AnyAdapter::new::<HttpListener>(),
-        AnyAdapter::new::<HttpBroker>(),
-    ]
-}
+pub use self::config::listener::SourceConfig;

@@ -19,7 +19,7 @@ use weida_bridge::config::{Config, Diagnostics, Section, testing};
 use weida_bridge::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_bridge::{ComponentContext, Route, Template};
 
-use crate::listener::TOPICS;
+use crate::routes::topic::TOPICS;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

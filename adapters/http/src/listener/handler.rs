@@ -23,11 +23,11 @@ use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
 use super::login::Session;
-use super::publish::{RouteSource, publish};
-use super::response::{self, Response};
 use super::server::{FREE_BODY_BYTES, Settings};
-use super::topic::{self, InvalidPath, TOPICS};
-use crate::headers::{self, TRACEPARENT, TRACESTATE};
+use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
+use crate::routes::source::response::{self, Response};
+use crate::routes::source::{RouteSource, publish};
+use crate::routes::topic::{self, InvalidPath, TOPICS};
 
 /// The time that each byte adds to the deadline of its body. The slowest upload is 1 kB/s.
 const TIME_PER_BYTE: Duration = Duration::from_millis(1);

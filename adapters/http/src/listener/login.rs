@@ -19,9 +19,9 @@ use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Principal, Rejection, SessionRef};
 
 use super::connection::Connection;
-use super::response::{self, Response};
 use super::server::{SessionSlot, Settings};
-use super::topic::Filter;
+use crate::routes::source::response::{self, Response};
+use crate::routes::topic::Filter;
 
 /// Returns the user name and the password of `Basic` (RFC 7617), or an empty name and the token of
 /// `Bearer` (RFC 6750).

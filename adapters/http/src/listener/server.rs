@@ -11,23 +11,24 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_bridge::acl::ParsedAclRule;
-use weida_bridge::adapter::{ComponentError, ComponentSpec, Process};
+use weida_bridge::adapter::{Adapter, ComponentError, ComponentSpec, Process};
 use weida_bridge::auth::Admission;
 use weida_bridge::config::{Count, Limits, ListenerConfig, Size, Time};
 use weida_bridge::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp};
 use weida_bridge::{ComponentContext, Principal, Rejection, RouteTable, TaskScope};
 use weida_net::ServerTls;
 
-use super::publish::RouteSource;
-use super::topic::Filter;
-use super::{HttpListener, connection};
+use super::connection;
+use crate::config::listener::SourceConfig;
+use crate::routes::source::RouteSource;
+use crate::routes::topic::Filter;
 
-pub(super) const DEFAULT_MAX_SESSIONS: usize = 4096;
+pub(crate) const DEFAULT_MAX_SESSIONS: usize = 4096;
 /// The largest request head, which is also the size of a connection's read buffer.
-pub(super) const MAX_HEAD_BYTES: usize = 32 << 10;
+pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
 /// The part of each body that does not count toward [`ListenerState::body_memory`], so that large
 /// uploads cannot block small messages.
-pub(super) const FREE_BODY_BYTES: usize = 16 << 10;
+pub(crate) const FREE_BODY_BYTES: usize = 16 << 10;
 /// The least memory for the remainders of all bodies.
 const BODY_MEMORY: usize = 64 << 20;
 /// The delay after a failed accept, which usually means that no file descriptor is left.
@@ -46,23 +47,23 @@ fn max_sessions(config: &ListenerConfig) -> usize {
 }
 
 /// Returns the most memory that clients can make a listener hold.
-pub(super) fn max_memory(config: &ListenerConfig) -> u64 {
+pub(crate) fn max_memory(config: &ListenerConfig) -> u64 {
     (max_sessions(config) * (MAX_HEAD_BYTES + FREE_BODY_BYTES) + body_memory(config)) as u64
 }
 
 /// The part of a listener that a reload replaces.
 #[derive(Debug)]
-pub(super) struct Settings {
-    pub(super) config: ListenerConfig,
-    pub(super) acl: Vec<ParsedAclRule<Filter>>,
-    pub(super) routes: Vec<RouteSource>,
+pub(crate) struct Settings {
+    pub(crate) config: ListenerConfig,
+    pub(crate) acl: Vec<ParsedAclRule<Filter>>,
+    pub(crate) routes: Vec<RouteSource>,
     limits: Limits,
     table: Arc<dyn RouteTable>,
 }
 
 impl Settings {
-    pub(super) fn new(
-        spec: &ComponentSpec<HttpListener>,
+    pub(crate) fn new(
+        spec: &ComponentSpec<impl Adapter<Role = ListenerConfig, Source = SourceConfig>>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let mut routes = Vec::new();
@@ -83,11 +84,11 @@ impl Settings {
         })
     }
 
-    pub(super) fn max_body_bytes(&self) -> usize {
+    pub(crate) fn max_body_bytes(&self) -> usize {
         max_body_bytes(&self.config)
     }
 
-    pub(super) fn handshake_timeout(&self) -> Duration {
+    pub(crate) fn handshake_timeout(&self) -> Duration {
         let configured = self.config.handshake_timeout.map(Time::get);
         configured.unwrap_or(Duration::from_secs(10))
     }
@@ -95,12 +96,12 @@ impl Settings {
 
 /// The state that all connections of a listener share.
 #[derive(Debug)]
-pub(super) struct ListenerState {
-    pub(super) name: Arc<str>,
-    pub(super) tls: Option<ServerTls>,
-    pub(super) process: Arc<Process>,
+pub(crate) struct ListenerState {
+    pub(crate) name: Arc<str>,
+    pub(crate) tls: Option<ServerTls>,
+    pub(crate) process: Arc<Process>,
     /// One permit for each byte of the bodies in memory.
-    pub(super) body_memory: Semaphore,
+    pub(crate) body_memory: Semaphore,
     /// By the first digit of the status code: up to 3, 4 and 5.
     responses: [Counter; 3],
     settings: RwLock<Arc<Settings>>,
@@ -113,7 +114,7 @@ pub(super) struct ListenerState {
 
 /// A guard that counts a connection toward the session limits.
 #[derive(Debug)]
-pub(super) struct SessionSlot(Arc<ListenerState>, Principal);
+pub(crate) struct SessionSlot(Arc<ListenerState>, Principal);
 
 impl Drop for SessionSlot {
     fn drop(&mut self) {
@@ -128,8 +129,8 @@ impl Drop for SessionSlot {
 }
 
 impl ListenerState {
-    pub(super) fn new(
-        spec: &ComponentSpec<HttpListener>,
+    pub(crate) fn new(
+        spec: &ComponentSpec<impl Adapter<Role = ListenerConfig, Source = SourceConfig>>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let (name, settings) = (&spec.instance().name, Settings::new(spec, cx)?);
@@ -154,17 +155,17 @@ impl ListenerState {
         })
     }
 
-    pub(super) fn settings(&self) -> Arc<Settings> {
+    pub(crate) fn settings(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.read())
     }
 
-    pub(super) fn reconfigure(&self, settings: Settings) {
+    pub(crate) fn reconfigure(&self, settings: Settings) {
         self.admission.set_limits(&settings.limits);
         *self.settings.write() = Arc::new(settings);
     }
 
     /// Counts a session, unless the listener or the principal is at its limit.
-    pub(super) fn open_session(self: &Arc<Self>, principal: &Principal) -> Option<SessionSlot> {
+    pub(crate) fn open_session(self: &Arc<Self>, principal: &Principal) -> Option<SessionSlot> {
         let settings = self.settings();
         let (total, by_principal) = &mut *self.sessions.lock();
         let own = by_principal
@@ -182,11 +183,11 @@ impl ListenerState {
         Some(SessionSlot(Arc::clone(self), principal.clone()))
     }
 
-    pub(super) fn count_response(&self, status: http::StatusCode) {
+    pub(crate) fn count_response(&self, status: http::StatusCode) {
         self.responses[usize::from(status.as_u16() / 100).clamp(3, 5) - 3].inc();
     }
 
-    pub(super) fn count_rejection(&self, op: RefusedOp, cause: &str) {
+    pub(crate) fn count_rejection(&self, op: RefusedOp, cause: &str) {
         let scope = self
             .scope
             .with_labels(&[("op", op.as_str()), ("cause", cause)]);
@@ -194,14 +195,14 @@ impl ListenerState {
     }
 
     /// Counts a rejection, and shows it in the admin API.
-    pub(super) fn record_rejection(&self, rejection: &Rejection) {
+    pub(crate) fn record_rejection(&self, rejection: &Rejection) {
         self.count_rejection(rejection.op, rejection.cause);
         self.settings().table.record_rejection(rejection);
     }
 }
 
 /// Serves connections until `shutdown`, and then lets their current requests finish.
-pub(super) async fn run(
+pub(crate) async fn run(
     state: Arc<ListenerState>,
     socket: std::net::TcpListener,
     drain: Duration,

@@ -7,7 +7,7 @@ use weida_testkit::{eventually, free_address};
 use super::server::{Webhook, message};
 use super::{TIMEOUT, check, component, sink_caps, skip};
 use crate::HttpBroker;
-use crate::broker::response::pause;
+use crate::client::response::pause;
 
 #[tokio::test]
 async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_sender() {

@@ -6,29 +6,12 @@ use weida_bridge::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{Headers, HeadersError};
 
-use crate::percent;
+use crate::codec::{is_framing, percent};
 
 pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(crate) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 /// The message header that holds the status code of a reply from an HTTP server.
 pub(crate) const STATUS: &str = "http-status";
-
-/// Returns whether the lower-case `name` describes the connection or the framing of a body.
-pub(crate) fn is_framing(name: &str) -> bool {
-    matches!(
-        name,
-        "connection"
-            | "content-length"
-            | "expect"
-            | "host"
-            | "http2-settings"
-            | "keep-alive"
-            | "te"
-            | "trailer"
-            | "transfer-encoding"
-            | "upgrade"
-    )
-}
 
 /// Returns whether the lower-case `name` stays on its HTTP hop. Besides framing, these are
 /// credentials, and the fields that servers and proxies trust or take as commands.

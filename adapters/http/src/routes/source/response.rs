@@ -8,9 +8,9 @@ use http::{HeaderValue, StatusCode};
 use http_body_util::Full;
 use weida_bridge::{Ack, AckAction, DropCause, Outcome, Reply, RequestFailure};
 
-use crate::headers;
+use crate::routes::headers;
 
-pub(super) type Response = http::Response<Full<Bytes>>;
+pub(crate) type Response = http::Response<Full<Bytes>>;
 
 fn new(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(Full::new(body));
@@ -19,7 +19,7 @@ fn new(status: StatusCode, body: Bytes) -> Response {
 }
 
 /// Returns a response with one line of text, and the fields that go with its status.
-pub(super) fn text(status: StatusCode, text: impl Display) -> Response {
+pub(crate) fn text(status: StatusCode, text: impl Display) -> Response {
     let mut response = new(status, format!("{text}\n").into());
     let mut set = |name, value| {
         response
@@ -37,7 +37,7 @@ pub(super) fn text(status: StatusCode, text: impl Display) -> Response {
 }
 
 /// Makes the connection close after `response`.
-pub(super) fn closing(mut response: Response) -> Response {
+pub(crate) fn closing(mut response: Response) -> Response {
     let close = HeaderValue::from_static("close");
     response.headers_mut().insert(CONNECTION, close);
     response

@@ -9,7 +9,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, Untrusted};
 use weida_net::BrokerUrl;
 use weida_net::http::URLS;
 
-use super::config::split_url;
+use crate::config::broker::split_url;
 
 /// The longest `Retry-After` that is obeyed.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);
@@ -18,7 +18,7 @@ const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns the outcome of a one-way message. `is_throttled` means that the server has asked for a
 /// [`pause`].
-pub(super) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
+pub(crate) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
     match status.as_u16() {
         200..=299 => Outcome::Accepted,
         400 | 422 => Outcome::Refused(Refusal::Rejected),

@@ -23,7 +23,7 @@ use weida_bridge::report;
 use weida_net::http::URLS;
 use weida_net::{BrokerUrl, check};
 
-use crate::headers::is_framing;
+use crate::codec::is_framing;
 
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ pub enum BatchFormat {
 }
 
 /// Splits a URL into its origin, and its path with the query.
-pub(super) fn split_url(url: &str) -> (&str, &str) {
+pub(crate) fn split_url(url: &str) -> (&str, &str) {
     let start = url.find("://").map_or(0, |at| at + 3);
     let end = url[start..].find(['/', '?']).map(|at| start + at);
     url.split_at(end.unwrap_or(url.len()))
@@ -141,7 +141,7 @@ fn is_encoded(text: &str) -> bool {
 
 impl BrokerOptions {
     /// Validates the broker. `section` is its table.
-    pub(super) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
+    pub(crate) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
         let (origins, paths): (Vec<_>, Vec<_>) =
             common.url.iter().map(|url| split_url(url)).unzip();
         let without_paths = BrokerConfig {
@@ -234,7 +234,7 @@ enum InvalidHeader {
 
 impl SinkConfig {
     /// Splits `path` at the first `?` outside a placeholder. The query may be empty.
-    pub(super) fn path_and_query(&self) -> Option<(&str, &str)> {
+    pub(crate) fn path_and_query(&self) -> Option<(&str, &str)> {
         let (path, mut depth) = (self.path.as_deref()?, 0);
         let query = path.bytes().position(|byte| {
             depth += i32::from(byte == b'{') - i32::from(byte == b'}');
@@ -244,7 +244,7 @@ impl SinkConfig {
     }
 
     /// Validates the keys. `section` is the `to` table.
-    pub(super) fn check(&self, section: &Section, out: &mut Diagnostics) {
+    pub(crate) fn check(&self, section: &Section, out: &mut Diagnostics) {
         if self.reply {
             section.reject(&["batch", "ordered"], "a route with `reply`", out);
         }
@@ -264,24 +264,24 @@ impl SinkConfig {
 
 /// The validated settings of a broker.
 #[derive(Debug)]
-pub(super) struct Server {
-    pub(super) urls: Vec<BrokerUrl>,
+pub(crate) struct Server {
+    pub(crate) urls: Vec<BrokerUrl>,
     /// The path of the URLs. It may contain a secret, so it is never displayed.
-    pub(super) path: String,
+    pub(crate) path: String,
     /// The query of the URLs, without `?`. It may contain a secret too.
-    pub(super) query: String,
+    pub(crate) query: String,
     common: BrokerConfig,
     options: BrokerOptions,
     /// The fields of every request, and when their secrets were read.
     fields: Mutex<(Arc<HeaderMap>, Instant)>,
-    pub(super) tls: Option<ClientTlsConfig>,
-    pub(super) connect_timeout: Duration,
-    pub(super) request_timeout: Duration,
-    pub(super) max_connections: usize,
+    pub(crate) tls: Option<ClientTlsConfig>,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) max_connections: usize,
 }
 
 impl Server {
-    pub(super) fn new(
+    pub(crate) fn new(
         common: &BrokerConfig,
         options: &BrokerOptions,
     ) -> Result<Self, ComponentError> {
@@ -304,7 +304,7 @@ impl Server {
     }
 
     /// Returns the fields that every request has, with the current secrets.
-    pub(super) fn fields(&self) -> Arc<HeaderMap> {
+    pub(crate) fn fields(&self) -> Arc<HeaderMap> {
         let (now, (fields, read_at)) = (Instant::now(), &mut *self.fields.lock());
         if now >= *read_at + SECRET_MAX_AGE {
             *read_at = now;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use weida_bridge::TopicSyntax;
 use weida_bridge::acl::{Coverage, Pattern, UNKNOWN};
 
-use crate::percent;
+use crate::codec::percent;
 
 /// The syntax of the topics of an HTTP listener, which is that of MQTT.
 pub(crate) const TOPICS: TopicSyntax = weida_bridge::names::syntax::MQTT;
@@ -40,10 +40,10 @@ pub(crate) fn from_path(path: &str) -> Result<String, InvalidPath> {
 
 /// A topic filter of a route or an ACL rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Filter(Box<str>);
+pub(crate) struct Filter(Box<str>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum InvalidFilter {
+pub(crate) enum InvalidFilter {
     #[error("it is empty or starts with `/`")]
     Start,
     #[error("a wildcard must be a whole level, and `#` the last one")]

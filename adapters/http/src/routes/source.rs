@@ -1,5 +1,7 @@
 //! Passes a message to its routes, and waits until they have taken responsibility for it.
 
+pub(crate) mod response;
+
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -7,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_bridge::{Ack, Envelope, Outcome, Route, SourceHandle};
 
-use super::response::{self, Response};
+use self::response::Response;
 use super::topic::Filter;
 
 /// How long a route may take to accept a message. It is shorter than the timeout of most clients,
@@ -16,16 +18,16 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A route that starts at the listener.
 #[derive(Debug)]
-pub(super) struct RouteSource {
-    pub(super) route: Route,
-    pub(super) filters: Vec<Filter>,
+pub(crate) struct RouteSource {
+    pub(crate) route: Route,
+    pub(crate) filters: Vec<Filter>,
     /// Forked for each message.
-    pub(super) handle: SourceHandle,
+    pub(crate) handle: SourceHandle,
 }
 
 /// Sends a message through all of `routes`. Returns the response with the highest status class,
 /// and among successes a reply. A route that filters the message counts only if all routes do.
-pub(super) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Option<Response> {
+pub(crate) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Option<Response> {
     let results = join_all(routes.iter().map(|source| source.publish(envelope))).await;
     let rank = |(response, is_filtered): &(Response, bool)| {
         let status = response.status();

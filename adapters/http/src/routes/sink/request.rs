@@ -12,9 +12,9 @@ use weida_bridge::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
 
-use super::config::{BatchFormat, Method, Server, SinkConfig};
-use crate::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
-use crate::percent;
+use crate::codec::percent;
+use crate::config::broker::{BatchFormat, Method, Server, SinkConfig};
+use crate::routes::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
 
 /// The syntax of `to.path`. A template writes the reserved characters percent-encoded.
 pub(crate) const PATHS: TopicSyntax = TopicSyntax::new('/')
@@ -45,7 +45,7 @@ pub(crate) enum EncodeError {
 }
 
 impl EncodeError {
-    pub(super) const fn cause(&self) -> DropCause {
+    pub(crate) const fn cause(&self) -> DropCause {
         match self {
             Self::Name(rejected) => rejected.cause,
             Self::DotSegment => DropCause::BadName,
@@ -91,9 +91,9 @@ fn without_final_line_break(payload: &[u8]) -> &[u8] {
 
 /// Builds the requests of one route.
 #[derive(Debug)]
-pub(super) struct RequestEncoder {
-    pub(super) route: Route,
-    pub(super) method: http::Method,
+pub(crate) struct RequestEncoder {
+    pub(crate) route: Route,
+    pub(crate) method: http::Method,
     server: Arc<Server>,
     /// The query with its `?`, or an empty string.
     query: String,
@@ -104,7 +104,7 @@ pub(super) struct RequestEncoder {
 }
 
 impl RequestEncoder {
-    pub(super) fn new(server: &Arc<Server>, config: &SinkConfig, route: Route) -> Self {
+    pub(crate) fn new(server: &Arc<Server>, config: &SinkConfig, route: Route) -> Self {
         let path = config.path_and_query();
         let mut query = String::new();
         for part in [&server.query, path.unwrap_or_default().1] {
@@ -135,7 +135,7 @@ impl RequestEncoder {
     }
 
     /// Validates a message, and returns its path and query.
-    pub(super) fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
+    pub(crate) fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
         let payload = without_final_line_break(&envelope.payload);
         match self.format {
             Some(BatchFormat::JsonArray) if !is_json(payload) => return Err(EncodeError::NotJson),
@@ -164,7 +164,7 @@ impl RequestEncoder {
     }
 
     /// Returns the part of `target` that may be displayed.
-    pub(super) fn display_path<'a>(&self, target: &'a Uri) -> &'a str {
+    pub(crate) fn display_path<'a>(&self, target: &'a Uri) -> &'a str {
         let base = self.server.path.trim_end_matches('/');
         let rest = target
             .path()
@@ -174,7 +174,7 @@ impl RequestEncoder {
     }
 
     /// Builds the request for `messages`: one, or several if the route sends batches.
-    pub(super) fn encode(
+    pub(crate) fn encode(
         &self,
         target: &Uri,
         messages: &[Delivery],

@@ -11,7 +11,7 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 use weida_bridge::{Delivery, DeliveryId};
 
-use super::config::BatchConfig;
+use crate::config::broker::BatchConfig;
 
 /// The messages of one request. It has at least one.
 #[derive(Debug)]

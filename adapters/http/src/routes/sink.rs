@@ -1,5 +1,9 @@
 //! The task of a route: takes its messages and keeps up to `max_connections` requests in flight.
 
+mod outbox;
+pub(crate) mod request;
+mod sender;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +17,11 @@ use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool,
 };
 
-use super::client::{Client, ClientMetrics};
-use super::config::{Server, SinkConfig};
-use super::outbox::{NextRequest, Outbox};
-use super::request::RequestEncoder;
-use super::sender::{Sender, SentBatch};
+use self::outbox::{NextRequest, Outbox};
+use self::request::RequestEncoder;
+use self::sender::{Sender, SentBatch};
+use crate::client::connection::{Client, ClientMetrics};
+use crate::config::broker::{Server, SinkConfig};
 
 /// After this many timeouts and 502, 503 or 504 responses in a row, a route tries the next address.
 const FAILOVER_AFTER: u32 = 3;
@@ -30,7 +34,7 @@ const UNAVAILABLE: Disconnect =
 ///
 /// HTTP has no session. A server counts as connected from a successful dial until a request cannot
 /// reach it.
-pub(super) struct RouteConnector {
+pub(crate) struct RouteConnector {
     server: Arc<Server>,
     pool: ServerPool,
     metrics: Arc<ClientMetrics>,
@@ -39,7 +43,7 @@ pub(super) struct RouteConnector {
 }
 
 impl RouteConnector {
-    pub(super) const fn new(
+    pub(crate) const fn new(
         server: Arc<Server>,
         pool: ServerPool,
         metrics: Arc<ClientMetrics>,
@@ -90,7 +94,7 @@ async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
 }
 
 /// The destination side of a route.
-pub(super) struct RouteSink {
+pub(crate) struct RouteSink {
     handle: SinkHandle,
     encoder: Arc<RequestEncoder>,
     outbox: Outbox,
@@ -101,7 +105,7 @@ pub(super) struct RouteSink {
 }
 
 impl RouteSink {
-    pub(super) fn new(
+    pub(crate) fn new(
         handle: SinkHandle,
         encoder: RequestEncoder,
         config: &SinkConfig,

@@ -6,14 +6,6 @@
 //!
 //! Each route has its own task and connections, so a slow endpoint does not hold up other routes.
 
-mod client;
-mod config;
-mod outbox;
-pub(crate) mod request;
-pub(crate) mod response;
-mod sender;
-mod sink;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,13 +20,11 @@ use weida_bridge::status::NOT_CONNECTED;
 use weida_bridge::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 
-use self::client::{Client, ClientMetrics};
-use self::config::Server;
-pub use self::config::{
-    BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
-};
-use self::request::{PATHS, RequestEncoder};
-use self::sink::{RouteConnector, RouteSink};
+use crate::client::connection::{Client, ClientMetrics};
+use crate::config::broker::{BrokerOptions, Server, SinkConfig};
+use crate::routes::sink::request::{PATHS, RequestEncoder};
+use crate::routes::sink::{RouteConnector, RouteSink};
+use crate::routes::topic::TOPICS;
 
 /// How long a route waits for a response before its status says so.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
@@ -75,7 +65,7 @@ impl Adapter for HttpBroker {
         report!(out, error "E031" at cx.section.location(),
             "the gateway does not read from an HTTP server";
             help: "to receive requests, add a `[[listener]]` with `protocol = \"http\"`");
-        SourceCaps::new(&crate::listener::TOPICS)
+        SourceCaps::new(&TOPICS)
     }
 
     fn sink_caps(

@@ -14,13 +14,13 @@ use weida_net::http::{
 };
 use weida_net::{BrokerUrl, Disconnect};
 
-use super::config::Server;
 use super::response::describe;
+use crate::config::broker::Server;
 use crate::metrics;
 
 /// The counters of one broker.
 #[derive(Debug, Default)]
-pub(super) struct ClientMetrics {
+pub(crate) struct ClientMetrics {
     /// By the first digit of the status code, from 2 to 5.
     responses: [Counter; 4],
     timeouts: Counter,
@@ -30,7 +30,7 @@ pub(super) struct ClientMetrics {
 
 impl ClientMetrics {
     /// Creates the series in `scope`, which has the `broker` label.
-    pub(super) fn new(scope: &MetricsScope) -> Self {
+    pub(crate) fn new(scope: &MetricsScope) -> Self {
         let requests = |result: &str| {
             scope
                 .with_label("result", result)
@@ -47,40 +47,40 @@ impl ClientMetrics {
 
 /// How much of a response's body is read, and for how long.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BodyLimit {
-    pub(super) bytes: usize,
-    pub(super) time: Duration,
+pub(crate) struct BodyLimit {
+    pub(crate) bytes: usize,
+    pub(crate) time: Duration,
 }
 
 impl BodyLimit {
     /// For a body that is read only to quote an error and to reuse the connection.
-    pub(super) const IGNORED: Self = Self {
+    pub(crate) const IGNORED: Self = Self {
         bytes: 64 << 10,
         time: Duration::from_millis(500),
     };
 }
 
 #[derive(Debug)]
-pub(super) struct Response {
-    pub(super) head: Parts,
+pub(crate) struct Response {
+    pub(crate) head: Parts,
     /// The part of the body that has arrived.
-    pub(super) body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
     /// Whether the body is complete, or `None` if reading it timed out.
-    pub(super) body_result: Option<Result<(), BodyError>>,
+    pub(crate) body_result: Option<Result<(), BodyError>>,
 }
 
 /// Sends requests to one server. The caller limits how many it sends at once.
-pub(super) struct Client {
-    pub(super) server: Arc<Server>,
-    pub(super) url: BrokerUrl,
-    pub(super) http: HttpClient,
+pub(crate) struct Client {
+    pub(crate) server: Arc<Server>,
+    pub(crate) url: BrokerUrl,
+    pub(crate) http: HttpClient,
     /// How many requests in a row found the server unavailable, and its last answer.
     unavailable: Mutex<Option<(u32, String)>>,
     metrics: Arc<ClientMetrics>,
 }
 
 impl Client {
-    pub(super) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
+    pub(crate) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
         let options = HttpOptions {
             tls: HttpTls::Broker(server.tls.clone().unwrap_or_default()),
             http2: false,
@@ -102,7 +102,7 @@ impl Client {
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. The request may have arrived.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         request: Request<Bytes>,
         limit: BodyLimit,
@@ -133,7 +133,7 @@ impl Client {
     }
 
     /// Sends `OPTIONS` to the broker's URL, to find out whether the server answers requests.
-    pub(super) async fn probe(&self) -> Result<StatusCode, Disconnect> {
+    pub(crate) async fn probe(&self) -> Result<StatusCode, Disconnect> {
         let Server { path, query, .. } = &*self.server;
         let target = match query.is_empty() {
             true => path.clone(),
@@ -160,7 +160,7 @@ impl Client {
 
     /// If at least `requests` in a row found the server unavailable, returns its last answer and
     /// resets the connections, so that the next request resolves the host name again.
-    pub(super) fn take_outage(&self, requests: u32) -> Option<String> {
+    pub(crate) fn take_outage(&self, requests: u32) -> Option<String> {
         let (_, answer) = (self.unavailable.lock()).take_if(|(count, _)| *count >= requests)?;
         self.http.reset();
         Some(answer)

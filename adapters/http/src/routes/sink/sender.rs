@@ -14,11 +14,11 @@ use weida_bridge::{
 use weida_net::Disconnect;
 use weida_net::http::{BodyError, HttpError};
 
-use super::client::{BodyLimit, Client, Response};
 use super::outbox::Batch;
 use super::request::RequestEncoder;
-use super::response;
-use crate::headers;
+use crate::client::connection::{BodyLimit, Client, Response};
+use crate::client::response;
+use crate::routes::headers;
 
 /// The most redirects that one request follows.
 const MAX_REDIRECTS: usize = 5;

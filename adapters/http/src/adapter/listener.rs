@@ -1,0 +1,193 @@
+//! The [`Adapter`] for HTTP listeners, which are sources only.
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+
+use weida_bridge::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_bridge::adapter::{
+    Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
+    GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
+    SourceCaps, Task,
+};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
+use weida_bridge::report;
+
+use crate::config::listener::SourceConfig;
+use crate::listener::server::{self, DEFAULT_MAX_SESSIONS, ListenerState, Settings};
+use crate::routes::topic::{Filter, TOPICS};
+
+const FILTER_HELP: &str = "write the path without its first `/`, with `+` for one whole level and \
+                           a final `#` for any number, as in \"plant/+/temp\"";
+
+/// The adapter for a `[[listener]]` with `protocol = "http"`.
+#[derive(Debug)]
+pub struct HttpListener;
+
+impl Adapter for HttpListener {
+    const PROTOCOL: &'static str = "http";
+    const TITLE: &'static str = "HTTP";
+
+    type Role = ListenerConfig;
+    type Options = Empty;
+    type Source = SourceConfig;
+    type Sink = Empty;
+    type Component = ListenerHandle;
+
+    fn check_instance(
+        listener: &mut Instance<Self>,
+        _: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (common, section) = (&listener.common, &listener.section);
+        let mut principals = Vec::new();
+        for (index, method) in common.auth.iter().enumerate() {
+            match method {
+                AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http => {
+                    principals.push(PrincipalKind::User);
+                }
+                AuthMethod::ClientCert => {
+                    principals.extend([PrincipalKind::Cert, PrincipalKind::CertSubject]);
+                }
+                AuthMethod::Anonymous => principals.push(PrincipalKind::Anonymous),
+                AuthMethod::Scram => report!(out, error "E008" at section.item("auth", index),
+                    "an HTTP listener does not support \"scram\""; help: "write \"password\""),
+                // The gateway reports that this needs a Unix socket.
+                AuthMethod::UnixPeer => principals.push(PrincipalKind::Uid),
+            }
+        }
+        InstanceCaps {
+            addresses: Vec::from_iter(Bind::check(&common.bind, false, section, out)),
+            default_max_sessions: Some(DEFAULT_MAX_SESSIONS),
+            principals,
+            ..InstanceCaps::default()
+        }
+    }
+
+    fn may_replay(_: &SourceConfig, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(|filter: &Filter, name| filter.matches(name))
+    }
+
+    fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
+        AclPattern::<Filter>::parse(pattern)
+            .map(drop)
+            .map_err(|error| {
+                ComponentError::new(format!("{pattern:?} is not a valid HTTP filter: {error}"))
+                    .with_help(FILTER_HELP)
+            })
+    }
+
+    fn source_exchange(source: &SourceConfig, _: &EndContext<'_, Self>) -> Exchange {
+        match source.reply {
+            true => Exchange::Request,
+            false => Exchange::Either,
+        }
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        if source.topic.is_empty() {
+            report!(out, error "E035" at cx.section.value("topic"), "`topic` has no filter";
+                help: "add a filter, or remove `topic` to receive every path");
+        }
+        for (index, text) in source.topic.iter().enumerate() {
+            if let Err(error) = text.parse::<Filter>() {
+                report!(out, error "E035" at cx.section.item("topic", index),
+                    "{text:?} is not a valid filter: {error}"; help: "{FILTER_HELP}");
+            }
+        }
+        let mut methods = cx.instance().common.auth.iter();
+        SourceCaps {
+            filters: source.topic.to_vec(),
+            can_retain_undeliverable: false,
+            has_user_names: methods.any(|method| *method != AuthMethod::Anonymous),
+            ..SourceCaps::new(&TOPICS)
+        }
+    }
+
+    fn sink_caps(_: &mut Empty, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SinkCaps {
+        report!(out, error "E031" at cx.section.location(),
+            "an HTTP listener only receives messages";
+            help: "to send requests, add a `[[broker]]` with an http:// or https:// URL");
+        SinkCaps::new(&TOPICS)
+    }
+
+    fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
+        server::max_memory(&spec.instance().common)
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(ListenerHandle, Task), ComponentError> {
+        let Instance { name, common, .. } = spec.instance();
+        let text = common.bind.first().map_or("", String::as_str);
+        let text = text.parse::<Bind>()?.to_string();
+        let socket = cx
+            .sockets
+            .tcp(name, &text, &mut || TcpListener::bind(&text));
+        let socket = socket.map_err(|error| {
+            ComponentError::new(format!("cannot listen on {text}: {error}"))
+                .with_help("stop the program that uses this address, or change `bind`")
+                .with_key(format!("listener.{name}.bind"))
+        })?;
+        socket.set_nonblocking(true)?;
+        weida_net::extend_backlog(&socket)?;
+        let state = Arc::new(ListenerState::new(spec, &cx)?);
+        let handle = ListenerHandle {
+            state: Arc::clone(&state),
+            address: socket.local_addr()?,
+        };
+        let drain = spec.settings.drain_timeout;
+        let task = Task::new(move |shutdown| server::run(state, socket, drain, shutdown));
+        Ok((handle, task))
+    }
+}
+
+/// The handle to a running HTTP listener.
+#[derive(Debug)]
+pub struct ListenerHandle {
+    state: Arc<ListenerState>,
+    address: SocketAddr,
+}
+
+impl Component<HttpListener> for ListenerHandle {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, HttpListener>) -> Reload {
+        let (current, next) = (
+            &plan.current.instance().common,
+            &plan.next.instance().common,
+        );
+        let keeps_transport = current.bind == next.bind
+            && current.tls.is_some() == next.tls.is_some()
+            && current.max_message_bytes == next.max_message_bytes;
+        match keeps_transport {
+            true => Reload::InPlace,
+            false => Reload::Restart,
+        }
+    }
+
+    async fn prepare_reload(
+        &self,
+        plan: &ReloadPlan<'_, HttpListener>,
+        cx: ComponentContext,
+    ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
+        let (state, settings) = (Arc::clone(&self.state), Settings::new(plan.next, &cx)?);
+        let files = state.tls.as_ref().zip(settings.config.tls.as_ref());
+        let tls = files
+            .map(|(tls, files)| tls.prepare_reload(files))
+            .transpose()?;
+        Ok(Some(Box::new(move || {
+            state.reconfigure(settings);
+            if let Some(tls) = tls {
+                tls.commit();
+            }
+        })))
+    }
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        vec![(Arc::clone(&self.state.name), Bind::Ip(self.address))]
+    }
+}

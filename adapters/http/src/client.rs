@@ -1,0 +1,4 @@
+//! The client side: sends requests to a server, and interprets its responses.
+
+pub(crate) mod connection;
+pub(crate) mod response;

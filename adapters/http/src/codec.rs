@@ -1,0 +1,20 @@
+//! The parts of HTTP's syntax that hyper leaves to its users.
+
+pub(crate) mod percent;
+
+/// Returns whether the lower-case `name` describes the connection or the framing of a body.
+pub(crate) fn is_framing(name: &str) -> bool {
+    matches!(
+        name,
+        "connection"
+            | "content-length"
+            | "expect"
+            | "host"
+            | "http2-settings"
+            | "keep-alive"
+            | "te"
+            | "trailer"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
