@@ -8,7 +8,7 @@ use crate::z85::Z85Error;
 /// parentheses.
 ///
 /// The `?` operator converts it to [`io::Error`] or `Box<dyn std::error::Error + Send + Sync>`, and
-/// converts [`TrySendError`] and [`Z85Error`] to it.
+/// converts [`TrySendError`](crate::TrySendError) and [`Z85Error`] to it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
