@@ -9,7 +9,7 @@ use weida_bridge::config::{DAY, Diagnostics, FilePath, OneOrMany, Secret, Sectio
 use weida_bridge::report;
 
 use crate::http::parse_url;
-use crate::jwt::{KeySet, MIN_SECRET_BYTES};
+use crate::keys::{KeySet, MIN_SECRET_BYTES};
 use crate::passwd::{PasswdError, PasswordFile};
 
 /// `[[credential]]`: a source of logins. Set one of `file`, `jwt` and `http`.

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +14,11 @@ use weida_bridge::BoxFuture;
 use weida_bridge::auth::scram::{Key, Verifier, sign};
 use weida_bridge::auth::{Authenticator, Identity, Login, LoginError, Security, address_group};
 use weida_bridge::config::AuthMethod;
-use weida_net::UrlError;
 
 use crate::CredentialConfig;
 use crate::cache::Cache;
 use crate::callout::Callout;
+use crate::error::LoadError;
 use crate::jwt::{self, Issuer};
 use crate::passwd::{PasswordChecker, PasswordFile};
 
@@ -50,31 +49,6 @@ struct Sources {
 
 /// Credentials that have been read but are not active yet. Dropping this changes nothing.
 pub struct PreparedCredentials(Tenants);
-
-/// The reason why a `[[credential]]` cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// A password file or key file is unreadable or invalid.
-    #[error("{}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The problem with it.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// A URL is invalid.
-    #[error(transparent)]
-    Url(#[from] UrlError),
-}
-
-impl LoadError {
-    pub(crate) fn file(path: &Path, error: impl std::error::Error + Send + Sync + 'static) -> Self {
-        Self::File {
-            path: path.to_owned(),
-            source: Box::new(error),
-        }
-    }
-}
 
 impl Credentials {
     /// Reads the files of the next configuration. This blocks.

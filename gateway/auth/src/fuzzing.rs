@@ -5,7 +5,8 @@ use http::StatusCode;
 use ring::hmac;
 use weida_bridge::config::Secret;
 
-use crate::jwt::{self, Issuer, KeySet};
+use crate::jwt::{self, Issuer};
+use crate::keys::KeySet;
 use crate::passwd::PasswordFile;
 use crate::{JwtConfig, callout};
 

@@ -1,7 +1,6 @@
 //! Verifies JSON Web Tokens (RFC 7519), following the practices of RFC 8725.
 
 mod jwks;
-mod keys;
 mod provider;
 
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use weida_bridge::config::MIB;
 use weida_bridge::config::files::read_small;
 
 pub(crate) use self::jwks::Jwks;
-pub(crate) use self::keys::{KeySet, MIN_SECRET_BYTES};
+use crate::keys::KeySet;
 use crate::{JwtConfig, LoadError, claims};
 
 /// The largest token, in bytes.

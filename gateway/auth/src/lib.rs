@@ -16,12 +16,15 @@ mod callout;
 mod claims;
 mod config;
 mod credentials;
+mod error;
 mod fair_semaphore;
 #[doc(hidden)]
 pub mod fuzzing;
 mod http;
 mod jwt;
+mod keys;
 pub mod passwd;
 
 pub use self::config::{CalloutConfig, CredentialConfig, JwtConfig};
-pub use self::credentials::{Credentials, LoadError, PreparedCredentials};
+pub use self::credentials::{Credentials, PreparedCredentials};
+pub use self::error::LoadError;

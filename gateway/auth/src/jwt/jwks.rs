@@ -16,8 +16,8 @@ use weida_bridge::auth::Security;
 use weida_bridge::config::FilePath;
 use weida_net::UrlError;
 
-use super::keys::{KeyError, KeySet};
 use crate::http::{JsonEndpoint, RequestError};
+use crate::keys::{KeyError, KeySet};
 
 /// The time after which keys are fetched again.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
