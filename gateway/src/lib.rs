@@ -24,6 +24,8 @@
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |
 //! | [`admin`] | The admin API and the dashboard |
 //! | [`process`] | Startup, signals, systemd, memory and identity |
+//! | `cluster` | Shards, and the connections between gateways. Needs the feature `cluster`. |
+//! | `launch` | [`start`], which runs a gateway alone or in its cluster |
 //! | [`registry`] | The list of protocols |
 //! | [`cli`] | The command line |
 //!
@@ -40,7 +42,10 @@
 
 pub mod admin;
 pub mod cli;
+#[cfg(feature = "cluster")]
+pub mod cluster;
 pub mod config;
+mod launch;
 pub mod monitor;
 pub mod process;
 pub mod registry;
@@ -48,3 +53,5 @@ pub mod route;
 pub mod storage;
 pub mod telemetry;
 pub mod topology;
+
+pub use self::launch::{start, start_with};

@@ -9,7 +9,8 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::config::Time;
 use weida_gateway::config::{Config, ConfigInput, load};
-use weida_gateway::process::{ExitStatus, Started, start};
+use weida_gateway::process::{ExitStatus, Started};
+use weida_gateway::start;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

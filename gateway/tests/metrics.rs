@@ -14,8 +14,9 @@ use weida::{Identity, Runtime, RuntimeConfig, Trust};
 use weida_bridge::metrics as names;
 use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::monitor::GatewayState;
-use weida_gateway::process::{ExitStatus, Started, start};
+use weida_gateway::process::{ExitStatus, Started};
 use weida_gateway::registry;
+use weida_gateway::start;
 use weida_testkit::free_address;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -310,7 +311,7 @@ fn reference() -> String {
     let mut page = String::new();
     for (title, metrics) in [
         ("Gateway", names::ALL),
-        ("Cluster", weida_gateway::monitor::CLUSTER_METRICS),
+        ("Cluster", weida_gateway::cluster::METRICS),
         ("weida queues", weida_adapter::metrics::ALL),
         ("MQTT", weida_mqtt::metrics::ALL),
         ("AMQP", weida_amqp::metrics::ALL),

@@ -236,7 +236,7 @@ impl AccessControl {
     }
 
     /// Handles an authorized request.
-    pub(super) async fn run(&self, caller: Caller, mut request: Request, next: Next) -> Response {
+    pub(crate) async fn run(&self, caller: Caller, mut request: Request, next: Next) -> Response {
         let client = client_info(&request).cloned();
         let mark_received = || client.iter().for_each(ClientInfo::mark_request_received);
         // Read-only requests and callers change nothing, so their body is not read.

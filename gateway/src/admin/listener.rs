@@ -35,7 +35,7 @@ const MAX_PENDING_BYTES: usize = 64 << 10;
 /// Time allowed to send a complete request, so that slow clients cannot lock out probes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection lasts after its first request.
-pub(super) const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+pub(crate) const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// A request on a connection that is older than this is its last.
 const REUSE_TIME: Duration = Duration::from_secs(20);
 /// Delay after an accept error such as "too many open files".
@@ -174,17 +174,17 @@ impl axum::serve::Listener for AdminListener {
 
 /// Per-connection information shared between the connection and the request handlers.
 #[derive(Clone, Debug)]
-pub(super) struct ClientInfo {
-    pub(super) origin: Origin,
+pub(crate) struct ClientInfo {
+    pub(crate) origin: Origin,
     /// Set once the complete request has arrived.
     request_received: Arc<AtomicBool>,
     accepted_at: Instant,
     /// Set when the last request begins, until the lifetime has been extended for it.
     is_last_request: Arc<AtomicBool>,
     /// Additional connection lifetime, set by a handler that streams its response.
-    pub(super) extra_lifetime: Arc<OnceLock<Duration>>,
+    pub(crate) extra_lifetime: Arc<OnceLock<Duration>>,
     /// Set after the TLS handshake.
-    pub(super) tls: Arc<OnceLock<TlsClient>>,
+    pub(crate) tls: Arc<OnceLock<TlsClient>>,
     slot: Option<Arc<ConnectionSlot>>,
 }
 
@@ -197,7 +197,7 @@ struct ConnectionSlot {
 }
 
 impl ClientInfo {
-    pub(super) fn new(origin: Origin) -> Self {
+    pub(crate) fn new(origin: Origin) -> Self {
         Self {
             origin,
             request_received: Arc::default(),

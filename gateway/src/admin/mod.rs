@@ -10,7 +10,7 @@
 //! | Authentication and roles | `access` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
-//! | Clusters with several shards | `shards`, `ban_sync` |
+//! | Clusters with several shards | `shards` |
 //!
 //! # Limits
 //!
@@ -20,15 +20,14 @@
 //! A connection ends after 30 s, or an hour if it streams events. If it is reused after 20 s, that
 //! request gets another 30 s and is the last.
 
-mod access;
-mod ban_sync;
+pub(crate) mod access;
 mod dashboard;
 mod handlers;
-mod listener;
+pub(crate) mod listener;
 mod openapi;
 mod paging;
 mod pending_actions;
-mod problem;
+pub(crate) mod problem;
 mod requests;
 mod shards;
 mod socket;
@@ -52,13 +51,15 @@ pub use self::access::AccessControl;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
 
+#[cfg(feature = "cluster")]
+pub(crate) use self::handlers::bans::Disconnected;
 use self::handlers::{
     bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,
     queues, routes, sessions, spools, tap, topology,
 };
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
-use self::shards::ShardClient;
+pub(crate) use self::shards::ShardRelay;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::monitor::GatewayState;
@@ -66,11 +67,11 @@ use crate::monitor::GatewayState;
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a streamed response.
-const STREAM_LIFETIME: Duration = Duration::from_hours(1);
+pub(crate) const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Time allowed for in-flight responses to finish after shutdown begins.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a request body, in bytes.
-const MAX_BODY: usize = 1 << 20;
+pub(crate) const MAX_BODY: usize = 1 << 20;
 
 /// The running admin server.
 #[derive(Debug)]
@@ -116,6 +117,15 @@ impl AdminServer {
         config: &config::AdminConfig,
         state: Arc<GatewayState>,
     ) -> Result<Self, AdminError> {
+        Self::start_with(config, state, None)
+    }
+
+    /// Like [`start`](Self::start), for a gateway that may be in a cluster.
+    pub(crate) fn start_with(
+        config: &config::AdminConfig,
+        state: Arc<GatewayState>,
+        relay: Option<Arc<dyn ShardRelay>>,
+    ) -> Result<Self, AdminError> {
         let address_error = |source| AdminError::Address {
             address: config.bind,
             source,
@@ -150,8 +160,8 @@ impl AdminServer {
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = AccessControl::new(config, certificates.transpose()?);
-        let router = router(&access, Arc::clone(&state), config.dashboard);
-        let shards = shards::serve(state, Arc::clone(&access));
+        let router = router(&access, Arc::clone(&state), relay.clone(), config.dashboard);
+        let shards = relay.map(|relay| relay.serve(state, Arc::clone(&access)));
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
@@ -159,7 +169,7 @@ impl AdminServer {
             .name("admin".into())
             .spawn(move || {
                 // The task ends with the runtime.
-                runtime.spawn(shards);
+                drop(shards.map(|shards| runtime.spawn(shards)));
                 runtime.block_on(serve(listener, local, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();
@@ -198,7 +208,7 @@ impl Drop for AdminServer {
 }
 
 /// Returns the endpoints that require the role `view`.
-fn view_endpoints() -> Router<Arc<GatewayState>> {
+pub(crate) fn view_endpoints() -> Router<Arc<GatewayState>> {
     Router::new()
         .route("/api/v1/openapi.json", get(openapi::openapi))
         .route("/api/v1/status", get(process::status))
@@ -229,7 +239,7 @@ fn view_endpoints() -> Router<Arc<GatewayState>> {
 }
 
 /// Returns the endpoints that require the role `operate`.
-fn operate_endpoints() -> Router<Arc<GatewayState>> {
+pub(crate) fn operate_endpoints() -> Router<Arc<GatewayState>> {
     Router::new()
         .route("/api/v1/config:check", post(process::check))
         .route("/api/v1/bans", post(bans::add).delete(bans::remove))
@@ -260,12 +270,17 @@ fn operate_endpoints() -> Router<Arc<GatewayState>> {
         .route("/api/v1/sessions/{id}", delete(sessions::end))
 }
 
-fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {
+fn router(
+    access: &Arc<AccessControl>,
+    state: Arc<GatewayState>,
+    relay: Option<Arc<dyn ShardRelay>>,
+    dashboard: bool,
+) -> Router {
     let probes = Router::new()
         .route("/livez", get(probes::livez))
         .route("/readyz", get(probes::readyz))
         .route("/metrics", get(probes::metrics));
-    let select = from_fn_with_state(ShardClient::new(Arc::clone(&state)), shards::select);
+    let select = from_fn_with_state((Arc::clone(&state), relay), shards::select);
     let view = view_endpoints().route_layer(select.clone());
     let operate = operate_endpoints().route_layer(select);
     let admin = Router::new()

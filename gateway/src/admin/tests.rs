@@ -701,6 +701,7 @@ mod client_certificates;
 mod dead_letter;
 mod openapi_schema;
 mod operators;
+#[cfg(feature = "cluster")]
 mod shards;
 mod tap;
 

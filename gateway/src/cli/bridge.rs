@@ -28,7 +28,7 @@ use super::{
     BROKER_FAILED, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, config_input, terminal,
 };
 use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_text};
-use crate::process::{self, Started};
+use crate::process::Started;
 
 /// Timeout for verifying the route's queues, exchanges and streams at a broker. After it, the
 /// bridge starts without verification.
@@ -431,7 +431,7 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> u8 {
     };
     let stop = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
-    let gateway = process::start(config, stop.clone(), |started: Started| {
+    let gateway = crate::start(config, stop.clone(), |started: Started| {
         drop(on_start.send(started))
     });
     let mut gateway = Box::pin(gateway);

@@ -6,7 +6,8 @@ mod admin_client;
 mod bans;
 mod bridge;
 mod check;
-mod cluster;
+#[cfg(feature = "cluster")]
+mod cluster_command;
 mod dead_letter;
 #[cfg(feature = "demo")]
 mod demo;
@@ -146,7 +147,8 @@ enum Command {
     /// List, add or remove the bans of a running gateway.
     Bans(bans::Arguments),
     /// Show a gateway's role in its cluster, or move a store into the cluster.
-    Cluster(cluster::Arguments),
+    #[cfg(feature = "cluster")]
+    Cluster(cluster_command::Arguments),
     /// Reload the configuration of a running gateway.
     Reload(reload::Arguments),
     /// Print a shell completion script.
@@ -186,7 +188,8 @@ pub fn main() -> ExitCode {
         Command::Queues(queues) => queues::run(&global, &queues),
         Command::Spool(spool) => spool::run(&global, &spool),
         Command::Bans(bans) => bans::run(&global, &bans),
-        Command::Cluster(cluster) => cluster::run(&global, &cluster),
+        #[cfg(feature = "cluster")]
+        Command::Cluster(cluster) => cluster_command::run(&global, &cluster),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
         Command::Man(man) => Ok(man::run(&man)),

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{GlobalArgs, config_input, terminal};
 use crate::config::{Config, load};
 use crate::process::sockets::Sockets;
-use crate::process::{self, ExitReport, ExitStatus, Inherited, ServiceManager, Started};
+use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -41,7 +41,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     };
     let runtime = runtime(&config)?;
     let stop = CancellationToken::new();
-    let running = process::start_with(config, inherited, stop, |_: Started| {});
+    let running = crate::start_with(config, inherited, stop, |_: Started| {});
     let report = block_on(runtime, running);
     if report.exit == ExitStatus::Rejoin {
         terminal::fail_with(format!("failed to restart: {}", restart(environment)));

@@ -9,10 +9,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
-use super::run::{block_on, runtime};
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
-use crate::config::{ClusterConfig, Config, StoreEngine, StoreSettings, load, shard_folders};
-use crate::process::{DataDir, cluster};
+use crate::config::{Config, StoreEngine, StoreSettings, load};
+use crate::process::DataDir;
 use crate::storage::log::tools::{self, Findings, Snapshot};
 use crate::storage::log::{FolderError, open_error};
 
@@ -37,7 +36,7 @@ pub(super) struct Arguments {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+pub(super) enum Command {
     /// Show what the store contains. The gateway may be running.
     Status {
         /// Print JSON.
@@ -75,54 +74,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             "the store has no files, because `store.engine` is \"memory\"",
         ));
     }
-    let writes = matches!(
-        arguments.command,
-        Command::Repair { .. } | Command::Restore { .. }
-    );
-    if writes && config.cluster.is_some() {
-        return Err(terminal::fail_with(
-            "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
-             backup, run `weida-gateway cluster import FOLDER --replace`",
-        ));
+    #[cfg(feature = "cluster")]
+    if let Some(cluster) = &config.cluster {
+        return super::cluster_command::run_store(&config, cluster, &arguments.command);
     }
-    match (&config.cluster, &arguments.command) {
-        (Some(cluster), Command::Backup { folder }) => back_up_shards(&config, cluster, folder),
-        (_, command) if config.has_several_shards() => {
-            let copies = shard_folders(&config.store.path);
-            if copies.is_empty() {
-                return Err(terminal::fail_with("this gateway has no copy of a shard"));
-            }
-            copies.into_iter().try_fold(OK, |code, path| {
-                let store = config.store.clone();
-                let store = StoreSettings { path, ..store };
-                Ok(code.max(run_on(&config, &store, command)?))
-            })
-        }
-        (_, command) => run_on(&config, &config.store, command),
-    }
+    run_on(&config, &config.store, &arguments.command)
 }
 
-/// Reads all shards from the cluster's logs, because a gateway's copies may be incomplete.
-fn back_up_shards(config: &Config, cluster: &ClusterConfig, folder: &Path) -> Result<u8, u8> {
-    let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
-    if folder
-        .read_dir()
-        .is_ok_and(|mut files| files.next().is_some())
-    {
-        return Err(failed(&FolderError::NotEmpty(folder.to_owned())));
-    }
-    let backup = Box::pin(cluster::back_up(
-        config,
-        cluster,
-        folder,
-        progress("copied"),
-    ));
-    let rows = block_on(runtime(config)?, backup).map_err(|error| failed(&error.reason))?;
-    let folder = folder.display();
-    Ok(terminal::out(format!("copied {rows} records to {folder}")))
-}
-
-fn run_on(config: &Config, store: &StoreSettings, command: &Command) -> Result<u8, u8> {
+pub(super) fn run_on(config: &Config, store: &StoreSettings, command: &Command) -> Result<u8, u8> {
     let open = || {
         let snapshot = Snapshot::open(&store.path);
         snapshot.map_err(|error| terminal::fail(&open_error(store, error)))
@@ -255,7 +214,7 @@ pub(super) fn check_user(config: &Config) -> Result<(), u8> {
     Ok(())
 }
 
-fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
+pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
     terminal::fail_with(format!("{action} at {}: {error}", path.display()))
 }
 

@@ -10,10 +10,12 @@ use weida_bridge::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
 use weida_bridge::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
 use weida_bridge::report;
 
+#[cfg(feature = "cluster")]
+use super::cluster_table;
 use super::settings::Settings;
 use super::{
-    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, cluster, instances, limits, machine,
-    process, route, schema, telemetry,
+    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, process,
+    route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -138,8 +140,25 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
     let root = root.with_context(input.context(gateway.allow_inline_secrets));
-    let mut store = process::store(&root, &gateway.data_dir, out);
-    let cluster = cluster::read(&root, &gateway.data_dir, &mut store, out);
+    let store = process::store(&root, &gateway.data_dir, out);
+    let drain_timeout = gateway.component_drain_timeout();
+    #[cfg(feature = "cluster")]
+    let (cluster, store) = cluster_table::read(&root, &gateway.data_dir, store, out);
+    #[cfg(feature = "cluster")]
+    let (cluster_lease, has_several_shards, drain_timeout) = match &cluster {
+        Some(cluster) => (
+            Some(cluster.lease.get()),
+            cluster.shards.get() > 1,
+            cluster.component_drain_timeout(drain_timeout),
+        ),
+        None => (None, false, drain_timeout),
+    };
+    #[cfg(not(feature = "cluster"))]
+    let (cluster_lease, has_several_shards) = (None, false);
+    if !cfg!(feature = "cluster") && root.has("cluster") {
+        report!(out, error "E008" at root.key("cluster"), "this build cannot join a cluster";
+            help: "remove `[cluster]`, or build the gateway with the feature `cluster`");
+    }
     let (telemetry, audit) = telemetry::read(&root, &gateway.data_dir, out);
     let machine_memory = machine::memory();
     let (limits, memory) = limits::read(&root, machine_memory, out);
@@ -147,19 +166,15 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let tenants = limits::tenants(&root, out);
     let store_bytes =
         |tenant: &limits::Tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.get()));
-    let mut drain_timeout = gateway.component_drain_timeout();
-    if let Some(cluster) = &cluster {
-        drain_timeout = cluster.component_drain_timeout(drain_timeout);
-    }
     let settings = Arc::new(GatewaySettings {
         name: gateway.name.as_str().into(),
         drain_timeout,
-        cluster_lease: cluster.as_ref().map(|cluster| cluster.lease.get()),
+        cluster_lease,
         limits,
         machine_memory,
         store_is_durable: store.engine != StoreEngine::Memory,
         // Replicas protect a cluster's store from the power failure of one machine.
-        store_syncs: cluster.is_some() || store.sync != SyncMode::Off,
+        store_syncs: cluster_lease.is_some() || store.sync != SyncMode::Off,
         tenant_store_bytes: tenants.iter().filter_map(store_bytes).collect(),
         identity: process::identity(&root, &gateway.data_dir, out),
     });
@@ -171,9 +186,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
         adapters: &input.adapters,
         instances: &instances,
         settings: &settings,
-        has_several_shards: cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.shards.get() > 1),
+        has_several_shards,
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
@@ -192,8 +205,9 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let components: Vec<_> = adapters
         .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
         .collect();
+    #[cfg(feature = "cluster")]
     if let Some(cluster) = &cluster {
-        cluster::check_broker(cluster, &components, &routes, &root, out);
+        cluster_table::check_broker(cluster, &components, &routes, &root, out);
     }
 
     let config = Config {
@@ -210,6 +224,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
         acl,
         credentials,
         store,
+        #[cfg(feature = "cluster")]
         cluster,
         telemetry,
         audit,

@@ -9,12 +9,14 @@
 
 mod acl;
 mod admin;
-mod cluster;
+#[cfg(feature = "cluster")]
+mod cluster_table;
 mod instances;
 mod limits;
 mod load;
 mod machine;
 mod names;
+#[cfg(feature = "cluster")]
 mod placement;
 mod process;
 mod reference;
@@ -32,14 +34,16 @@ use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 
 pub use self::admin::{AdminConfig, AdminSocket};
-pub use self::cluster::{COPY_FOLDER, ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_folders};
+#[cfg(feature = "cluster")]
+pub use self::cluster_table::{ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_folders};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location, credential_files, load,
     load_text,
 };
+#[cfg(feature = "cluster")]
 pub use self::placement::Placement;
-pub use self::process::{GatewayTable, StoreEngine, StoreSettings, SyncMode};
+pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{DefaultKey, KeyDoc, default_file, defaults, keys, reference};
 pub use self::route::*;
 pub use self::schema::json_schema;
@@ -78,6 +82,7 @@ pub struct Config {
     /// `[store]`.
     pub store: StoreSettings,
     /// `[cluster]`. With it, `store` describes the local copy of the cluster's store.
+    #[cfg(feature = "cluster")]
     pub cluster: Option<ClusterConfig>,
     /// `[admin]`.
     pub admin: AdminConfig,
@@ -90,6 +95,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether the file has `[cluster]`.
+    #[must_use]
+    pub fn is_in_cluster(&self) -> bool {
+        self.settings.cluster_lease.is_some()
+    }
+
     /// Returns the listeners in file order.
     pub fn listeners(&self) -> impl Iterator<Item = &AnyInstance> {
         let instances = self.instances.iter();

@@ -15,6 +15,9 @@ use weida_net::check;
 
 use super::names::warn_unused;
 
+/// The folder in `data_dir` that holds the local copy of a cluster's store.
+pub const COPY_FOLDER: &str = "cluster-copy";
+
 /// How long a write may be delayed so that it can be synced together with other writes.
 const GROUP_MAX_DELAY: Duration = Duration::from_millis(4);
 

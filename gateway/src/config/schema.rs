@@ -8,7 +8,8 @@ use weida_bridge::config::schema::{self, KnownKey, ordered};
 use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
 
 use super::admin::AdminTable;
-use super::cluster::ClusterConfig;
+#[cfg(feature = "cluster")]
+use super::cluster_table::ClusterConfig;
 use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
 use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
@@ -81,6 +82,7 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         table("telemetry", false, ordered::<TelemetryTable>()),
         table("limits", false, limits),
         table("identity", false, ordered::<IdentityTable>()),
+        #[cfg(feature = "cluster")]
         table("cluster", false, ordered::<ClusterConfig>()),
         table("tenant", true, with_name_key(&ordered::<Tenant>())),
     ]);

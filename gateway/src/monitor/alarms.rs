@@ -203,7 +203,7 @@ pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(at).to_string()
 }
 
-pub(super) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
+pub(crate) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
     Alarm {
         code: code.to_owned(),
         subject: subject.to_owned(),
@@ -282,7 +282,7 @@ fn topology_alarms(
 
 /// Returns the alarms of the process as a whole.
 fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
-    let membership = state.shared.membership.get();
+    let membership = state.membership();
     let mut current = membership.map_or_else(Vec::new, |membership| membership.sample(now));
     if !state.reloads().last_succeeded() {
         let message = "the last reload was rejected; the previous configuration remains active";

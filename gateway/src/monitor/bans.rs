@@ -89,9 +89,13 @@ impl BanList {
         self.load(&mut state, row.unwrap_or_else(|| "[]".into()));
         Ok(())
     }
+}
 
+/// The copies on the gateways that do not own shard 0.
+#[cfg(feature = "cluster")]
+impl BanList {
     /// Releases the store. The bans stay active.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.location.lock() = Location::Moved;
     }
 
@@ -110,11 +114,13 @@ impl BanList {
     }
 
     /// Waits until the bans have been read from the store, or copied.
-    pub(super) async fn loaded(&self) {
+    pub(crate) async fn loaded(&self) {
         // This cannot fail, because `self` has the sender.
         drop(self.watch_row().wait_for(Option::is_some).await);
     }
+}
 
+impl BanList {
     fn load(&self, state: &mut State, row: Bytes) {
         state.by_clients.clear();
         let saved = serde_json::from_slice::<Vec<BanInfo>>(&row);

@@ -94,7 +94,7 @@ impl Collector for StateMetrics {
         for (result, count) in state.shared.tracer.load().counts() {
             ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
         }
-        let cluster = state.cluster();
-        cluster.map_or(Ok(()), |cluster| cluster.encode(&mut encoder))
+        let membership = state.membership();
+        membership.map_or(Ok(()), |membership| membership.encode(&mut encoder))
     }
 }

@@ -3,11 +3,11 @@
 mod active_config;
 mod alarms;
 mod bans;
-mod cluster;
 mod commands;
 mod components;
 mod events;
 mod history;
+mod membership;
 mod metrics;
 mod readiness;
 mod rejections;
@@ -40,14 +40,16 @@ use crate::route::registry::{RejectionSink, RouteRegistry};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
 
+#[cfg(feature = "cluster")]
+pub(crate) use self::alarms::alarm;
 pub use self::alarms::{Alarm, RaisedAlarm};
 pub use self::bans::{BanError, BanInfo, BanList};
-pub use self::cluster::metrics::ALL as CLUSTER_METRICS;
-pub use self::cluster::{ClusterView, GatewayView, ShardView};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
 pub use self::history::{DroppedMessages, HistoryRange, TrafficSeries};
+pub(crate) use self::membership::Membership;
+pub use self::membership::{ClusterView, GatewayView, ShardView};
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
@@ -61,14 +63,15 @@ type Query<T> = Box<dyn Fn() -> T + Send + Sync>;
 
 /// The state of one gateway process, or of one of its shards.
 pub struct GatewayState {
-    shared: Arc<SharedState>,
+    pub(crate) shared: Arc<SharedState>,
     /// The index, if this is the state of one of several shards.
-    shard: Option<usize>,
+    pub(crate) shard: Option<usize>,
     /// The process's state, if this is the state of a shard.
-    process: Weak<Self>,
+    pub(crate) process: Weak<Self>,
     /// Empty in the state of a shard.
-    shards: watch::Sender<shards::LocalShards>,
-    removed: CancellationToken,
+    pub(crate) shards: watch::Sender<shards::LocalShards>,
+    /// Cancelled when this shard is removed.
+    pub(crate) removed: CancellationToken,
     is_handing_over: AtomicBool,
     metrics: MetricsScope,
     routes: ArcSwap<Vec<Arc<RouteHandle>>>,
@@ -87,7 +90,7 @@ pub struct GatewayState {
 }
 
 /// The part of the state that exists once per process.
-struct SharedState {
+pub(crate) struct SharedState {
     name: Arc<str>,
     fingerprint: Fingerprint,
     started: Instant,
@@ -99,7 +102,7 @@ struct SharedState {
     requests: RequestMetrics,
     reloads: ReloadStatus,
     bans: BanList,
-    membership: OnceLock<cluster::Membership>,
+    pub(crate) membership: OnceLock<Box<dyn Membership>>,
     commands: CommandQueue,
     events: EventLog,
     rejection_log: RejectionLog,
@@ -138,7 +141,7 @@ impl GatewayState {
         state
     }
 
-    fn with_shared(shared: Arc<SharedState>, metrics: MetricsScope) -> Self {
+    pub(crate) fn with_shared(shared: Arc<SharedState>, metrics: MetricsScope) -> Self {
         Self {
             shared,
             shard: None,

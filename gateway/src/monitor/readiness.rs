@@ -1,6 +1,5 @@
 //! Decides whether a load balancer should send clients to the gateway.
 
-use weida_bridge::cluster::PRIMARY_SHARD;
 use weida_bridge::pressure::PressureLevel;
 
 use super::{GatewayState, alarms};
@@ -17,8 +16,7 @@ impl GatewayState {
         if self.is_standby() {
             return vec![check("cluster", true, "this gateway is a standby")];
         }
-        let membership = self.shared.membership.get();
-        let membership = membership.filter(|_| self.shard_count() > 1);
+        let membership = self.membership().filter(|_| self.shard_count() > 1);
         let cluster = membership.map(|membership| ("cluster", membership.readiness_problem()));
         let checks = [
             check(
@@ -53,7 +51,7 @@ impl GatewayState {
     /// Returns the readiness checks of a shard, which pass only on the gateway that runs it.
     #[must_use]
     pub fn shard_readiness_checks(&self, index: usize) -> Vec<Check> {
-        if self.shard_count() == 1 && index == PRIMARY_SHARD {
+        if self.shard_count() == 1 && index == 0 {
             return self.readiness_checks();
         }
         let shard = self.shards.borrow().get(&index).cloned();

@@ -11,10 +11,10 @@ use tracing::{error, info};
 use weida_bridge::BoxFuture;
 
 use super::TICK;
-use super::cluster::ShardEvent;
 use super::files::CHECK_INTERVAL;
 use super::host::{SignalAction, Signals};
 use super::reload::{Gateway, Preparation, Trigger};
+use super::shards::ShardEvent;
 use super::watch::CounterWatch;
 use crate::monitor::{Command, GatewayState, ReloadResult};
 use crate::telemetry::logging;
@@ -141,10 +141,10 @@ pub(super) async fn run(
                 if gateway.topology.is_some() {
                     counters.check(state, config, now);
                 }
-                if config.cluster.is_none() {
+                if !config.is_in_cluster() {
                     check_strict_start(state, start, &failed);
                 }
-                for shard in gateway.shards.running.values_mut() {
+                for shard in gateway.shards.running_mut() {
                     shard.counters.check(&shard.state, config, now);
                     if let Some(start) = shard.started_at {
                         check_strict_start(&shard.state, start, &failed);

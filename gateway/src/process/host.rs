@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::warn;
-use weida_bridge::store::key_hash;
 
 use crate::config::Config;
 use crate::storage::log::create_private_dir;
@@ -40,6 +39,10 @@ pub(super) fn raise_open_files(config: &Config) {
 /// The exclusive lock on the data folder. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataDir {
+    #[cfg_attr(
+        not(feature = "cluster"),
+        expect(dead_code, reason = "it is only held")
+    )]
     lock: File,
 }
 
@@ -95,20 +98,20 @@ impl DataDir {
 
     /// Returns a number that no other running process has, and that the next one to lock this
     /// folder gets too, unless the machine has restarted. Returns `None` except on Linux.
-    pub(super) fn lock_id(&self) -> Option<u64> {
+    #[cfg(feature = "cluster")]
+    pub(crate) fn lock_id(&self) -> Option<u64> {
         let read = |name| std::fs::read(Path::new("/proc/sys/kernel").join(name)).ok();
         let file = self.lock.metadata().ok()?;
         // Clones of a running virtual machine have the same boot ID, so add the host name.
         let (boot, host) = (read("random/boot_id")?, read("hostname")?);
         let (device, inode) = (file.dev().to_be_bytes(), file.ino().to_be_bytes());
-        let hash = key_hash(&[&boot, &host, &device, &inode]);
+        let hash = weida_bridge::store::key_hash(&[&boot, &host, &device, &inode]);
         hash.first_chunk().copied().map(u64::from_be_bytes)
     }
 }
 
 /// Describes the owner and mode of the folder, or of its nearest existing ancestor.
 fn describe_ownership(folder: &Path) -> String {
-    use std::os::unix::fs::MetadataExt as _;
     let found = folder
         .ancestors()
         .find_map(|path| Some((path, std::fs::metadata(path).ok()?)));
@@ -195,7 +198,7 @@ mod tests {
         ));
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", feature = "cluster"))]
     #[test]
     fn lock_id_is_the_same_only_for_the_same_folder() {
         let folder = tempfile::tempdir().unwrap();

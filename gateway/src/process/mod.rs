@@ -6,43 +6,45 @@
 //! gateway joins after the admin API has started, and runs one topology for each shard that it
 //! owns. With several shards, it also runs a front end.
 
-pub(crate) mod cluster;
 mod event_loop;
 mod files;
 mod host;
 pub mod identity;
 mod memory;
 mod reload;
-mod resources;
+pub(crate) mod resources;
+pub(crate) mod shards;
 mod shutdown;
 pub mod sockets;
 mod systemd;
-mod watch;
+pub(crate) mod watch;
 
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
+use tracing::info;
+use weida_bridge::adapter::Process;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Pressure, TaskScope};
 use weida_core::Fingerprint;
 
-use self::cluster::Shards;
 use self::files::FileDigests;
 pub(crate) use self::host::DataDir;
 use self::host::Signals;
 use self::reload::Gateway;
 use self::resources::{Resources, TopologyParts, warn_unused_sockets};
+use self::shards::{NoShards, Shards};
 use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
-use crate::admin::{AccessControl, AdminServer};
-use crate::config::Config;
+use crate::admin::{AccessControl, AdminServer, ShardRelay};
+use crate::config::{COPY_FOLDER, Config};
 pub use crate::monitor::BoundAddress;
 use crate::monitor::GatewayState;
 use crate::storage;
@@ -126,80 +128,15 @@ pub struct Inherited {
     pub manager: ServiceManager,
 }
 
-/// Runs a gateway until `stop` is cancelled or the process gets SIGTERM or SIGINT, and then drains
-/// it. A second signal aborts the drain. SIGQUIT logs the state and aborts, and SIGHUP reloads.
-///
-/// `ready` is called once all listeners are bound and the gateway has joined its cluster, if any.
-/// This needs a tokio runtime with time and I/O.
-///
-/// # Cancel safety
-/// Dropping the future stops everything without a drain.
-pub async fn start(
-    config: Config,
-    stop: CancellationToken,
-    ready: impl FnOnce(Started) + Send,
-) -> ExitReport {
-    start_with(config, Inherited::default(), stop, ready).await
-}
-
-/// Like [`start`], with inherited sockets and a service manager.
-///
-/// # Cancel safety
-/// See [`start`].
-pub async fn start_with(
-    config: Config,
-    inherited: Inherited,
-    stop: CancellationToken,
-    ready: impl FnOnce(Started) + Send,
-) -> ExitReport {
-    let drain = match Box::pin(run(Arc::new(config), inherited, stop, ready)).await {
-        Ok(drain) => drain,
-        Err(RunError { exit, reason }) => {
-            match exit {
-                ExitStatus::Rejoin => warn!(
-                    code = "CLU005",
-                    reason, "restarting to join the cluster again"
-                ),
-                ExitStatus::DrainExpired => warn!(code = "CLU005", reason, "drain aborted"),
-                _ => error!(code = "LIF005", err = %reason, "failed to start"),
-            }
-            return ExitReport {
-                exit,
-                reason: Some(reason),
-                drain: None,
-            };
-        }
-    };
-    info!(
-        code = "LIF004",
-        delivered = drain.delivered,
-        settled = drain.settled,
-        spooled = drain.spooled,
-        requeued = drain.requeued,
-        dropped = drain.dropped,
-        unsettled = drain.unsettled,
-        took = ?drain.took,
-        "drained"
-    );
-    ExitReport {
-        exit: match drain.is_complete() {
-            true => ExitStatus::Drained,
-            false => ExitStatus::DrainExpired,
-        },
-        reason: None,
-        drain: Some(drain),
-    }
-}
-
 /// The reason why the gateway could not start or keep running.
 #[derive(Debug)]
 pub(crate) struct RunError {
-    exit: ExitStatus,
+    pub(crate) exit: ExitStatus,
     pub(crate) reason: String,
 }
 
 impl RunError {
-    fn fatal(mut reason: String) -> Self {
+    pub(crate) fn fatal(mut reason: String) -> Self {
         // Components report their errors as text, so the error kind must be matched by its message.
         let in_use = io::Error::from(rustix::io::Errno::ADDRINUSE).to_string();
         if reason.ends_with(&in_use) {
@@ -211,7 +148,7 @@ impl RunError {
         }
     }
 
-    const fn storage(reason: String) -> Self {
+    pub(crate) const fn storage(reason: String) -> Self {
         Self {
             exit: ExitStatus::Storage,
             reason,
@@ -225,104 +162,143 @@ impl From<PrepareError> for RunError {
     }
 }
 
-fn fatal(error: impl Error) -> RunError {
+pub(crate) fn fatal(error: impl Error) -> RunError {
     RunError::fatal(logging::error_chain(&error))
 }
 
-fn storage_failure(error: impl Error) -> RunError {
+pub(crate) fn storage_failure(error: impl Error) -> RunError {
     RunError::storage(logging::error_chain(&error))
 }
 
+/// The callback for a gateway that has started.
+pub(crate) type OnReady<'a> = Box<dyn FnOnce(Started) + Send + 'a>;
+
+/// The parts of a gateway that exist before its admin API.
+pub(crate) struct Host {
+    pub(crate) config: Arc<Config>,
+    pub(crate) stop: CancellationToken,
+    manager: ServiceManager,
+    signals: Signals,
+    metrics: MetricsScope,
+    failed: CancellationToken,
+}
+
 /// The parts of a gateway that exist before its routes and components.
-struct Startup {
+pub(crate) struct Startup {
     config: Arc<Config>,
-    resources: Arc<Resources>,
-    admin: AdminServer,
+    pub(crate) resources: Arc<Resources>,
+    pub(crate) admin: AdminServer,
     files: FileDigests,
     manager: ServiceManager,
     signals: Signals,
     stop: CancellationToken,
 }
 
-async fn run(
-    config: Arc<Config>,
-    Inherited { sockets, manager }: Inherited,
-    stop: CancellationToken,
-    ready: impl FnOnce(Started) + Send,
-) -> Result<DrainReport, RunError> {
-    // From here on, a signal waits for the event loop instead of killing the process.
-    let signals = Signals::new().map_err(fatal)?;
-    host::raise_open_files(&config);
-    let lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
-    let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
-    let stop = stop.child_token();
-    let start_admin = || {
-        let resources = create_resources(&config, metrics.clone(), failed.clone())?;
-        let admin = AdminServer::start(&config.admin, Arc::clone(&resources.state));
-        Ok::<_, RunError>(Startup {
-            config: Arc::clone(&config),
-            resources: Arc::new(resources),
-            admin: admin.map_err(fatal)?,
-            // Hash the files before any component reads them, so that the next check detects a
-            // change in between.
-            files: FileDigests::read(&config),
+impl Host {
+    /// Installs the signal handlers, and locks the data folder.
+    pub(crate) fn claim(
+        config: &Arc<Config>,
+        manager: ServiceManager,
+        stop: &CancellationToken,
+    ) -> Result<(Self, DataDir), RunError> {
+        // From here on, a signal waits for the event loop instead of killing the process.
+        let signals = Signals::new().map_err(fatal)?;
+        host::raise_open_files(config);
+        let lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
+        let host = Self {
+            config: Arc::clone(config),
+            stop: stop.child_token(),
             manager,
             signals,
-            stop: stop.clone(),
-        })
-    };
-    let Some(settings) = &config.cluster else {
-        cluster::check_standalone(&config)?;
-        report_missing_store(&config.gateway.data_dir, &config.store, &metrics);
-        let store = storage::open(&config.store, &metrics).await;
-        let store = store.map_err(storage_failure)?;
-        mark_store(&config.gateway.data_dir, &config.store);
-        let storage = storage::load(&config, store, failed.clone()).await;
-        let (storage, startup) = (storage.map_err(storage_failure)?, start_admin()?);
-        let resources = Arc::clone(&startup.resources);
-        if let Some(store) = storage.durable.clone() {
-            let bans = resources.state.bans();
-            bans.open(store).await.map_err(storage_failure)?;
-        }
-        let parts = TopologyParts {
-            config: Arc::clone(&config),
-            state: Arc::clone(&resources.state),
-            gateway_id: resources.gateway_id,
-            storage: Some(storage),
-            cluster: None,
-            sockets,
-            tolerates_failures: false,
+            metrics: MetricsScope::default(),
+            failed: CancellationToken::new(),
         };
-        let topology = resources.start_topology(parts).await?;
-        warn_unused_sockets(topology.unused_sockets());
-        let shards = Shards::none(resources);
-        return Box::pin(serve(startup, Some(topology), shards, ready)).await;
-    };
+        Ok((host, lock))
+    }
 
-    let startup = start_admin()?;
-    let (resources, admin) = (Arc::clone(&startup.resources), startup.admin.address());
-    let joining = Box::pin(cluster::join(
-        &config, settings, resources, sockets, admin, &lock,
-    ));
-    let (tasks, shards) = joining.await?;
-    let serving = Box::pin(async {
-        let front = shards.start_front(&config).await?;
-        serve(startup, front, shards, ready).await
-    });
-    tasks.supervise(serving).await.map_err(|mut error| {
-        if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
-            error.exit = ExitStatus::DrainExpired;
-        }
-        error
-    })
+    /// Loads the identity, and starts the admin API.
+    pub(crate) fn start_admin(
+        self,
+        relay: Option<Arc<dyn ShardRelay>>,
+    ) -> Result<Startup, RunError> {
+        let resources = create_resources(&self.config, self.metrics, self.failed)?;
+        let state = Arc::clone(&resources.state);
+        let admin = AdminServer::start_with(&self.config.admin, state, relay).map_err(fatal)?;
+        Ok(Startup {
+            resources: Arc::new(resources),
+            admin,
+            // Hash the files before any component reads them, so that the next check detects a
+            // change in between.
+            files: FileDigests::read(&self.config),
+            config: self.config,
+            manager: self.manager,
+            signals: self.signals,
+            stop: self.stop,
+        })
+    }
+}
+
+/// Runs a gateway without a cluster until it stops.
+pub(crate) async fn run_standalone(
+    host: Host,
+    sockets: Sockets,
+    ready: OnReady<'_>,
+) -> Result<DrainReport, RunError> {
+    let config = Arc::clone(&host.config);
+    check_no_copy(&config)?;
+    report_missing_store(&config.gateway.data_dir, &config.store, &host.metrics);
+    let store = storage::open(&config.store, &host.metrics).await;
+    let store = store.map_err(storage_failure)?;
+    mark_store(&config.gateway.data_dir, &config.store);
+    let storage = storage::load(&config, store, host.failed.clone()).await;
+    let (storage, startup) = (storage.map_err(storage_failure)?, host.start_admin(None)?);
+    let resources = Arc::clone(&startup.resources);
+    if let Some(store) = storage.durable.clone() {
+        let bans = resources.state.bans();
+        bans.open(store).await.map_err(storage_failure)?;
+    }
+    let parts = TopologyParts {
+        config,
+        state: Arc::clone(&resources.state),
+        gateway_id: resources.gateway_id,
+        storage: Some(storage),
+        process: Process::default(),
+        sockets,
+        tolerates_failures: false,
+    };
+    let topology = resources.start_topology(parts).await?;
+    warn_unused_sockets(topology.unused_sockets());
+    Box::pin(serve(startup, Some(topology), Box::new(NoShards), ready)).await
+}
+
+/// Refuses to start a former member of a cluster with a new, empty store.
+fn check_no_copy(config: &Config) -> Result<(), RunError> {
+    let copy = config.gateway.data_dir.join(COPY_FOLDER);
+    let store = &config.store.path;
+    if !copy.exists() || store.exists() {
+        return Ok(());
+    }
+    let mut entries = copy.read_dir().into_iter().flatten().flatten();
+    let has_shards = entries.any(|entry| entry.file_name().as_bytes().starts_with(b"shard-"));
+    let (copy, store) = (copy.display(), store.display());
+    Err(RunError::storage(match has_shards {
+        true => format!(
+            "this gateway was in a cluster with several shards; delete {copy} to start with an \
+             empty store"
+        ),
+        false => format!(
+            "this gateway was in a cluster; rename {copy} to {store} to keep its copy of the \
+             store, or delete it"
+        ),
+    }))
 }
 
 /// Runs the gateway until it stops.
-async fn serve(
+pub(crate) async fn serve(
     startup: Startup,
     topology: Option<Topology>,
-    shards: Shards,
-    ready: impl FnOnce(Started) + Send,
+    shards: Box<dyn Shards>,
+    ready: OnReady<'_>,
 ) -> Result<DrainReport, RunError> {
     let Startup {
         config,
@@ -351,6 +327,7 @@ async fn serve(
         files,
         topology,
         shards,
+        abort: resources.abort.clone(),
         memory,
         memory_watch,
         tracer: Arc::clone(tracer),
@@ -378,7 +355,7 @@ async fn serve(
         stop.cancel();
     }
     let report = shutdown::run(&mut gateway, request, &mut signals).await;
-    let abort = &gateway.shards.abort;
+    let abort = &gateway.abort;
     abort.run_until_cancelled(exporter.finish()).await;
     drop(admin);
     if state.is_started() {
@@ -397,7 +374,7 @@ async fn serve(
 }
 
 /// Loads or creates the identity, and opens the audit log.
-fn create_resources(
+pub(crate) fn create_resources(
     config: &Config,
     metrics: MetricsScope,
     failed: CancellationToken,
@@ -436,6 +413,7 @@ fn create_resources(
         tracer,
         pressure,
         failed,
+        abort: CancellationToken::new(),
     })
 }
 

@@ -18,12 +18,12 @@ use weida_bridge::TaskScope;
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_net::PreparedTls;
 
-use super::cluster::Shards;
 use super::files::FileDigests;
+use super::shards::{Placer, Shards};
 use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
-use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, Placement, load, needs_restart};
+use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, needs_restart};
 use crate::monitor::{GatewayState, ReloadResult};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
@@ -43,7 +43,9 @@ pub(super) struct Gateway {
     pub(super) files: FileDigests,
     /// The whole gateway, or the front end of a cluster. `None` in a cluster with one shard.
     pub(super) topology: Option<Topology>,
-    pub(super) shards: Shards,
+    pub(super) shards: Box<dyn Shards>,
+    /// Ends all drains at once.
+    pub(super) abort: CancellationToken,
     /// `None` if the size of the machine's memory is unknown.
     pub(super) memory: Option<Arc<ArcSwap<MemoryLimits>>>,
     pub(super) memory_watch: TaskScope,
@@ -87,7 +89,7 @@ pub(super) struct NextConfig {
 struct Preparer {
     config: Arc<Config>,
     files: FileDigests,
-    planners: Vec<(Option<Placement>, ReloadPlanner)>,
+    planners: Vec<(Placer, ReloadPlanner)>,
     access: Arc<AccessControl>,
 }
 
@@ -125,9 +127,8 @@ impl Preparer {
             .transpose()
             .map_err(|error| failure(logging::error_chain(&error)))?;
         let mut topologies = Vec::new();
-        for (placement, planner) in &self.planners {
-            let placed = placement.map(|placement| config.placed(placement));
-            let topology = planner.prepare(placed.as_ref().unwrap_or(&config));
+        for (place, planner) in &self.planners {
+            let topology = planner.prepare(&place(&config));
             topologies.push(topology.map_err(|error| error.diagnostics(&config))?);
         }
         if is_same && !topologies.iter().any(PreparedTopology::starts_components) {
@@ -150,12 +151,11 @@ impl Gateway {
         self.topologies().next().is_none()
     }
 
-    /// Returns the running topologies, with their places if the gateway is in a cluster.
-    fn topologies(&self) -> impl Iterator<Item = (Option<Placement>, &Topology)> {
-        let place = self.config.cluster.as_ref().map(|_| Placement::Front);
-        let own = self.topology.iter().map(move |topology| (place, topology));
-        let shards = self.shards.running.iter();
-        own.chain(shards.map(|(index, shard)| (Some(Placement::Shard(*index)), &shard.topology)))
+    /// Returns the running topologies, each with its shard unless it is the gateway's own.
+    fn topologies(&self) -> impl Iterator<Item = (Option<usize>, &Topology)> {
+        let own = self.topology.iter().map(|topology| (None, topology));
+        let shards = self.shards.running().into_iter();
+        own.chain(shards.map(|shard| (Some(shard.index), &shard.topology)))
     }
 
     /// Returns the status for the service manager.
@@ -173,7 +173,8 @@ impl Gateway {
     pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
         let permit = Arc::clone(&self.prepare_permit).try_acquire_owned();
         let planners = self.topologies();
-        let planners = planners.map(|(placement, topology)| (placement, topology.planner()));
+        let planners =
+            planners.map(|(shard, topology)| (self.shards.placer(shard), topology.planner()));
         let preparer = Preparer {
             config: Arc::clone(&self.config),
             files: self.files.clone(),
@@ -231,12 +232,12 @@ impl Gateway {
 
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
-        let shards = self.shards.running.values_mut();
+        let shards = self.shards.running_mut().into_iter();
         let shards = shards.map(|shard| &mut shard.topology);
         let topologies = self.topology.iter_mut().chain(shards).zip(next.topologies);
         let commits = Vec::from_iter(topologies.map(|(topology, next)| topology.commit(next)));
         join_all(commits).await;
-        if config.cluster.is_some() {
+        if config.is_in_cluster() {
             self.state.configure(&config);
         }
         if let Some((active, limits)) = self.memory.as_ref().zip(config.memory) {

@@ -7,7 +7,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Identity;
 use weida_bridge::adapter::Process;
-use weida_bridge::cluster::ClusterContext;
 use weida_bridge::{GatewayId, Pressure};
 
 use super::sockets::Sockets;
@@ -20,34 +19,37 @@ use crate::topology::{Topology, TopologyContext};
 
 /// The resources that all topologies of the process share.
 #[derive(Debug)]
-pub(super) struct Resources {
-    pub(super) state: Arc<GatewayState>,
+pub(crate) struct Resources {
+    pub(crate) state: Arc<GatewayState>,
     /// A key that is replaced on disk takes effect at the next start.
-    pub(super) identity: Identity,
+    pub(crate) identity: Identity,
     /// The ID in the data folder.
-    pub(super) gateway_id: GatewayId,
-    pub(super) tracer: Arc<Tracer>,
-    pub(super) pressure: Pressure,
+    pub(crate) gateway_id: GatewayId,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) pressure: Pressure,
     /// Cancelled when the process must stop because a part of it has failed.
-    pub(super) failed: CancellationToken,
+    pub(crate) failed: CancellationToken,
+    /// Ends all drains at once.
+    pub(crate) abort: CancellationToken,
 }
 
 /// The parts that differ between the topologies of a process.
-pub(super) struct TopologyParts {
-    pub(super) config: Arc<Config>,
-    pub(super) state: Arc<GatewayState>,
-    pub(super) gateway_id: GatewayId,
+pub(crate) struct TopologyParts {
+    pub(crate) config: Arc<Config>,
+    pub(crate) state: Arc<GatewayState>,
+    pub(crate) gateway_id: GatewayId,
     /// `None` for a front end.
-    pub(super) storage: Option<Storage>,
-    pub(super) cluster: Option<ClusterContext>,
-    pub(super) sockets: Sockets,
+    pub(crate) storage: Option<Storage>,
+    /// The values that a cluster provides to the components. The others are replaced.
+    pub(crate) process: Process,
+    pub(crate) sockets: Sockets,
     /// Whether a component that cannot start is retried later, instead of failing the start.
-    pub(super) tolerates_failures: bool,
+    pub(crate) tolerates_failures: bool,
 }
 
 impl Resources {
     /// Starts routes and components.
-    pub(super) async fn start_topology(&self, parts: TopologyParts) -> Result<Topology, RunError> {
+    pub(crate) async fn start_topology(&self, parts: TopologyParts) -> Result<Topology, RunError> {
         let config = parts.config;
         let storage = parts
             .storage
@@ -56,10 +58,9 @@ impl Resources {
         let process = Arc::new(Process {
             gateway_id: parts.gateway_id,
             store: store.flatten(),
-            cluster: parts.cluster,
             pressure: self.pressure.clone(),
             security: Arc::clone(self.state.bans().security()),
-            ..Process::default()
+            ..parts.process
         });
         process
             .shared::<OnceLock<Identity>>()
@@ -104,7 +105,7 @@ impl Resources {
 }
 
 /// Logs the inherited sockets that no listener uses.
-pub(super) fn warn_unused_sockets(names: impl IntoIterator<Item = String>) {
+pub(crate) fn warn_unused_sockets(names: impl IntoIterator<Item = String>) {
     for name in names {
         warn!(
             code = "LIF031",

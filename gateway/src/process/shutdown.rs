@@ -26,7 +26,7 @@ pub(super) async fn run(
     request: ShutdownRequest,
     signals: &mut Signals,
 ) -> DrainReport {
-    let (state, abort) = (Arc::clone(&gateway.state), gateway.shards.abort.clone());
+    let (state, abort) = (Arc::clone(&gateway.state), gateway.abort.clone());
     let requested_timeout = match request {
         ShutdownRequest::Drain(requested_timeout) => requested_timeout,
         ShutdownRequest::Quit => {
@@ -84,7 +84,7 @@ async fn drain(
     // Lift the memory pressure, so that buffered messages can be delivered.
     gateway.memory_watch.token().cancel();
     let (shards, own) = (&mut gateway.shards, gateway.topology.take());
-    let is_front = gateway.config.cluster.is_some();
+    let is_front = gateway.config.is_in_cluster();
     // The front end relays the last packets of the shards, so it stops after them.
     let mut report = shards
         .leave(start + limit, requested_timeout.is_some())

@@ -10,7 +10,7 @@ use weida_bridge::adapter::InheritedSocket;
 
 /// The inherited sockets, by listener name.
 #[derive(Debug, Default)]
-pub struct Sockets(pub(super) BTreeMap<String, InheritedSocket>);
+pub struct Sockets(pub(crate) BTreeMap<String, InheritedSocket>);
 
 impl Sockets {
     /// Takes the sockets that `LISTEN_FDS` and `LISTEN_FDNAMES` describe.
@@ -36,7 +36,7 @@ impl Sockets {
     }
 
     /// Returns duplicates of the sockets.
-    pub(super) fn try_clone(&self) -> io::Result<Self> {
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
         let duplicates = self.0.iter().map(|(name, socket)| {
             let duplicate = match socket {
                 InheritedSocket::Tcp(socket) => InheritedSocket::Tcp(socket.try_clone()?),

@@ -43,7 +43,7 @@ impl LoggedCount {
 
 /// The counters of all routes and listeners.
 #[derive(Debug, Default)]
-pub(super) struct CounterWatch {
+pub(crate) struct CounterWatch {
     /// For each route: the dropped copies for weida subscribers, and the dropped delivery reports
     /// for weida pushers.
     routes: HashMap<RouteId, (LoggedCount, LoggedCount)>,

@@ -4,7 +4,6 @@
 //! creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its messages and
 //! counters.
 
-pub(super) mod forward;
 mod orphan;
 pub(crate) mod registry;
 mod replay;
@@ -12,7 +11,7 @@ pub mod rules;
 mod spool_move;
 pub(crate) mod tap;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -50,17 +49,18 @@ const MAX_REPLAYS: usize = 16;
 /// The parts of a route that are kept across reloads.
 #[derive(Debug)]
 pub struct RouteShared {
-    engine: Engine,
+    pub(crate) engine: Engine,
     /// The name under which the route stores its messages.
     spool_name: RouteId,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
     taps: Arc<RouteTaps>,
-    ends: ArcSwapOption<RouteEnds>,
+    pub(crate) ends: ArcSwapOption<RouteEnds>,
     /// The active configuration, if the route is forwarded to shard 0.
-    forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
+    #[cfg(feature = "cluster")]
+    pub(crate) forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
-    moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
+    pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
     is_stopped: watch::Sender<bool>,
     /// Held by the route's [`Orphan`], and during a move to the route.
@@ -84,6 +84,7 @@ impl RouteShared {
             stats: Arc::default(),
             taps: Arc::default(),
             ends: ArcSwapOption::empty(),
+            #[cfg(feature = "cluster")]
             forwarded: parking_lot::Mutex::default(),
             replays: (replays, Mutex::new(replay_rx)),
             moves: (moves, Mutex::new(move_rx)),
@@ -202,8 +203,9 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let storage = shared.storage.as_deref();
         let mut settings = match config.is_forwarded {
+            #[cfg(feature = "cluster")]
             true => config.forwarding_settings(),
-            false => config.settings(),
+            _ => config.settings(),
         };
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);

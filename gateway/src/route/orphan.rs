@@ -1,20 +1,18 @@
-//! Exports, forwards and discards the stored messages of a route that is not running.
+//! Exports, sends and discards the stored messages of a route that is not running.
 
 use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
-use weida_bridge::engine::{DeadLetterTarget, RouteEnds, RouteStore as _};
+use weida_bridge::engine::{RouteEnds, RouteStore as _};
 use weida_bridge::{AckAction, DropCause, Outcome, RouteId, SourceHandle};
 
-use super::{RouteHandle, RouteShared};
+use super::RouteShared;
 use crate::storage::{RouteStorage, SpoolPage};
 
 /// The most rows and bytes that are moved or discarded at once.
 const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 8 << 20;
-/// The most dead letters that are sent to another shard at once.
-const PAGE_DEAD_LETTERS: usize = 64;
 
 /// Exclusive access to the spool and dead letters of a route that is not running.
 #[derive(Debug)]
@@ -45,20 +43,20 @@ impl RouteShared {
         *self.is_stopped.borrow()
     }
 
-    pub(super) async fn wait_until_stopped(&self) {
+    pub(crate) async fn wait_until_stopped(&self) {
         let mut changes = self.is_stopped.subscribe();
         // This cannot fail, because `self` holds the sender.
         let _: bool = changes.wait_for(|is_stopped| *is_stopped).await.is_ok();
     }
 
-    pub(super) async fn wait_until_running(&self) {
+    pub(crate) async fn wait_until_running(&self) {
         let mut changes = self.is_stopped.subscribe();
         let _: bool = changes.wait_for(|is_stopped| !is_stopped).await.is_ok();
     }
 
     /// Waits until the route has stopped and no command works on it. Returns `None` if it has no
     /// store.
-    pub(super) async fn wait_for_orphan(self: &Arc<Self>) -> Option<Orphan> {
+    pub(crate) async fn wait_for_orphan(self: &Arc<Self>) -> Option<Orphan> {
         self.wait_until_stopped().await;
         Some(Orphan {
             route: Arc::clone(self),
@@ -96,17 +94,7 @@ impl Orphan {
         discarded + dead_letters.discard_all(dead_letters.numbers()).await
     }
 
-    /// Sends all messages to `target`, which runs on shard 0. This shard's new messages wait for the
-    /// spooled ones. A message that the route drops or rejects stays here.
-    pub(super) async fn forward_to(self, target: &RouteHandle) {
-        target.engine().set_paused(true);
-        self.send_spool(&target.ends).await;
-        target.engine().set_paused(false);
-        self.send_dead_letters(target).await;
-        self.log_move(target.id());
-    }
-
-    pub(super) fn log_move(&self, to: &RouteId) {
+    pub(crate) fn log_move(&self, to: &RouteId) {
         let route = &self.route.spool_name;
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
@@ -118,7 +106,7 @@ impl Orphan {
     }
 
     /// Sends the spooled messages through `ends`.
-    pub(super) async fn send_spool(&self, ends: &RouteEnds) {
+    pub(crate) async fn send_spool(&self, ends: &RouteEnds) {
         let (mut source, mut from) = (ends.replay_source(), 0);
         while let Some(mut page) = self.next_page(&mut from).await {
             send(&mut page, &self.storage, &mut source).await;
@@ -128,34 +116,6 @@ impl Orphan {
             self.remove(&page).await;
         }
         self.forget_damaged().await;
-    }
-
-    /// Makes `target` dead-letter the dead letters again, and removes those that it has stored.
-    pub(super) async fn send_dead_letters(&self, target: &RouteHandle) {
-        if target.config.dead_letter != DeadLetterTarget::Store {
-            return;
-        }
-        let (queue, mut source) = (self.storage.dead_letters(), target.ends.replay_source());
-        for numbers in queue.numbers().chunks(PAGE_DEAD_LETTERS) {
-            for &number in numbers {
-                let Ok(Some(row)) = queue.read(number).await else {
-                    continue;
-                };
-                let mut causes = DropCause::ALL.iter().copied();
-                let cause = causes.find(|cause| cause.as_str() == row.cause);
-                if let Some((mut envelope, cause)) = self.storage.envelope(row.message).zip(cause) {
-                    envelope.expires_at = None;
-                    source.reject(Some(number), envelope, cause, row.error);
-                }
-            }
-            let mut acks = Vec::new();
-            while source.outstanding() > 0 {
-                source.acks(&mut acks).await;
-            }
-            acks.retain(|ack| matches!(ack.outcome, Outcome::DeadLettered(_) | Outcome::Filtered));
-            let moved = acks.iter().map(|ack| ack.tag).collect();
-            queue.discard_all(moved).await;
-        }
     }
 
     /// Reads the rows that start at `from`, unless a reload has started the route again.

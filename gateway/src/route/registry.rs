@@ -8,11 +8,10 @@
 //! | renamed | The old route drains like a removed one. The route with the new name then takes over its stored messages, and starts. |
 //! | moved between this shard and shard 0 | The old route drains first. Its stored messages are then forwarded to shard 0. |
 
-mod forwarding;
 mod renames;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -27,7 +26,6 @@ use weida_bridge::{
 };
 use weida_core::Filter;
 
-use super::forward::{ForwardContext, service_name};
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
 use crate::storage::{Persistence, QueueStore, route_name};
@@ -47,6 +45,40 @@ const FORWARD_CHECK: Duration = Duration::from_secs(1);
 pub(crate) trait RejectionSink: Send + Sync {
     fn record_rejection(&self, rejection: &Rejection);
 }
+
+/// Connects the routes of one of several shards to those of shard 0.
+pub(crate) trait Forwarder: Send + Sync {
+    /// Returns the index of this shard.
+    fn shard(&self) -> usize;
+
+    /// Starts the task that sends a route's messages to shard 0, or receives them there.
+    /// `stop_components` is cancelled when a shutdown stops the listeners.
+    fn start(
+        &self,
+        registry: &RouteRegistry,
+        route: &RouteHandle,
+        stop_components: &CancellationToken,
+        tasks: &mut TaskScope,
+    );
+
+    /// Makes this configuration of a forwarded route the destination of moved spools.
+    fn accept_moves(&self, route: &Arc<RouteHandle>);
+
+    /// If `route` is forwarded, starts forwarding the messages that this shard still has for it.
+    fn forward_stored(
+        &self,
+        registry: &RouteRegistry,
+        route: &Arc<RouteHandle>,
+        tasks: &mut TaskScope,
+    );
+
+    /// Warns of each route that `next` moves from shard 0 to every shard while it has a spool. The
+    /// other shards do not wait for that spool. Call this before `next` is activated.
+    fn warn_of_reordering(&self, registry: &RouteRegistry, current: &Config, next: &Config);
+}
+
+/// The [shared value](Process::shared) that is set if the process is one of several shards.
+pub(crate) type ForwarderSlot = OnceLock<Arc<dyn Forwarder>>;
 
 /// The active routes, and the state of every route that has existed since startup.
 #[derive(Debug)]
@@ -69,7 +101,7 @@ pub(crate) struct RouteRegistry {
 
 /// The settings of a route whose change requires another engine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct EngineKey {
+pub(crate) struct EngineKey {
     spool_name: RouteId,
     is_request: bool,
     is_forwarded: bool,
@@ -85,7 +117,7 @@ impl EngineKey {
     }
 
     /// Returns the key of the engine that owns a spool.
-    const fn with_spool(spool_name: RouteId) -> Self {
+    pub(crate) const fn with_spool(spool_name: RouteId) -> Self {
         Self {
             spool_name,
             is_request: false,
@@ -122,7 +154,7 @@ impl RouteSet {
         local.cloned().collect()
     }
 
-    fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
+    pub(crate) fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
         self.routes.get(*self.by_id.get(id)?)
     }
 
@@ -166,6 +198,25 @@ impl RouteRegistry {
 
     pub(crate) const fn process(&self) -> &Arc<Process> {
         &self.process
+    }
+
+    /// Returns `None` unless this is one of several shards.
+    pub(crate) fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        self.process.shared::<ForwarderSlot>().get().cloned()
+    }
+
+    /// Returns the active and draining routes whose messages this shard forwards to shard 0.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn forwarded(&self) -> Vec<Arc<RouteHandle>> {
+        let mut routes = [self.active().all(), &self.draining()].concat();
+        routes.retain(|route| route.config().is_forwarded);
+        routes
+    }
+
+    /// Returns the active route `name`, if this shard forwards its messages to shard 0.
+    pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
+        let route = self.active().get(&RouteId::new(name)).cloned();
+        route.filter(|route| route.config().is_forwarded)
     }
 
     pub(crate) fn active(&self) -> Arc<RouteSet> {
@@ -232,7 +283,7 @@ impl RouteRegistry {
         }
     }
 
-    fn shared(&self, key: EngineKey) -> Arc<RouteShared> {
+    pub(crate) fn shared(&self, key: EngineKey) -> Arc<RouteShared> {
         let persistence = self.persistence.as_deref().filter(|_| !key.is_forwarded);
         let mut known = self.known.lock();
         let known = known.entry(key).or_insert_with_key(|key| KnownRoute {
@@ -268,7 +319,7 @@ impl RouteRegistry {
         tasks: &mut TaskScope,
         stop_components: &CancellationToken,
     ) -> DrainingRoutes {
-        let forwarding = self.forwarding(stop_components);
+        let forwarder = self.forwarder();
         let before = self.active.swap(Arc::clone(&table));
         // A route that moves to or from shard 0, or gets another spool, counts as removed and added.
         let counterpart = |routes: &RouteSet, route: &RouteHandle| {
@@ -278,9 +329,9 @@ impl RouteRegistry {
         };
         let is_removed = |old: &&Arc<RouteHandle>| counterpart(&table, old).is_none();
         for route in table.all() {
-            match route.config().is_forwarded {
-                true => route.accept_moves(),
-                false => self.update_dependent_state(route, config, &table),
+            match forwarder.as_ref().filter(|_| route.config().is_forwarded) {
+                Some(forwarder) => forwarder.accept_moves(route),
+                None => self.update_dependent_state(route, config, &table),
             }
         }
         self.start_moves(&table, tasks);
@@ -294,9 +345,9 @@ impl RouteRegistry {
             } else if old.is_none_or(|old| !Arc::ptr_eq(old, route)) {
                 route.ends().activate();
             }
-            self.start_tasks(route, forwarding.as_ref(), tasks);
-            if let Some(forwarding) = forwarding.as_ref().filter(|_| old.is_none()) {
-                self.forward_stored(route, forwarding, tasks);
+            self.start_tasks(route, stop_components, tasks);
+            if let Some(forwarder) = forwarder.as_ref().filter(|_| old.is_none()) {
+                forwarder.forward_stored(self, route, tasks);
             }
         }
 
@@ -351,7 +402,7 @@ impl RouteRegistry {
     fn start_tasks(
         &self,
         route: &RouteHandle,
-        forwarding: Option<&ForwardContext>,
+        stop_components: &CancellationToken,
         tasks: &mut TaskScope,
     ) {
         let (config, shared) = (route.config(), Arc::clone(route.shared()));
@@ -360,18 +411,12 @@ impl RouteRegistry {
         if known.is_none_or(|known| std::mem::replace(&mut known.is_started, true)) {
             return;
         }
-        match forwarding {
-            Some(forwarding) if config.is_forwarded => {
-                tasks.spawn(forwarding.clone().send(shared, service_name(config)));
-                return;
-            }
-            Some(forwarding) if forwarding.is_primary() => {
-                let shared = Arc::clone(&shared);
-                tasks.spawn(forwarding.clone().receive(shared, service_name(config)));
-            }
-            Some(_) | None => {}
+        if let Some(forwarder) = self.forwarder() {
+            forwarder.start(self, route, stop_components, tasks);
         }
-        tasks.spawn(shared.run(self.close.clone(), tasks.token().clone()));
+        if !config.is_forwarded {
+            tasks.spawn(shared.run(self.close.clone(), tasks.token().clone()));
+        }
     }
 
     /// Updates the parts of a route that depend on the other routes and on its tenant.

@@ -22,10 +22,10 @@ const UNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A move that waits for its turn at the new route.
-pub(super) struct SpoolMove {
+pub(crate) struct SpoolMove {
     old: Arc<RouteShared>,
     /// Resolves when the old route has stopped, or to `None` if it runs again.
-    pub(super) orphan: BoxFuture<'static, Option<Orphan>>,
+    pub(crate) orphan: BoxFuture<'static, Option<Orphan>>,
     /// `None` if the new route runs on another shard.
     lock: Option<SpoolLock>,
 }

@@ -32,15 +32,15 @@ const SPILL: &str = "overflow = \"spill\"";
 
 /// A broker adapter that is only used for configuration. The tests drive the route's source and
 /// sink handles directly.
-pub(super) struct TestBroker;
+pub(crate) struct TestBroker;
 
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
-pub(super) struct TestSource {
+pub(crate) struct TestSource {
     topic: String,
 }
 
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
-pub(super) struct TestSink {
+pub(crate) struct TestSink {
     topic: Option<String>,
 }
 

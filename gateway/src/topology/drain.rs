@@ -95,6 +95,7 @@ pub(crate) struct Shutdown {
     /// The routes that a reload has removed and that still have messages.
     removed_routes: Vec<Arc<RouteHandle>>,
     /// The routes whose messages this shard forwards to shard 0.
+    #[cfg(feature = "cluster")]
     forwarded_routes: Vec<Arc<RouteHandle>>,
     close_routes: CancellationToken,
 }
@@ -110,6 +111,7 @@ impl Topology {
             components: self.components,
             background: self.background,
             removed_routes: self.routes.draining(),
+            #[cfg(feature = "cluster")]
             forwarded_routes: self.routes.forwarded(),
             close_routes: self.routes.close.clone(),
         }
@@ -195,11 +197,13 @@ impl Shutdown {
             .finish_by(deadline.max(now) + CLOSE_TIME)
             .await;
 
-        let mut unforwarded = 0;
-        for route in &self.forwarded_routes {
+        #[cfg(feature = "cluster")]
+        let unforwarded = self.forwarded_routes.iter().fold(0, |sum, route| {
             route.engine().close();
-            unforwarded += route.engine().lost_unforwarded();
-        }
+            sum + route.engine().lost_unforwarded()
+        });
+        #[cfg(not(feature = "cluster"))]
+        let unforwarded = 0;
         let totals = state.totals();
         DrainReport {
             delivered: totals.delivered,
@@ -254,6 +258,7 @@ mod tests {
             components,
             background: scope(),
             removed_routes: Vec::new(),
+            #[cfg(feature = "cluster")]
             forwarded_routes: Vec::new(),
             close_routes: CancellationToken::new(),
         }

@@ -97,9 +97,11 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
 }
 
 /// Returns the credentials that a topology loads. Several shards share those of their front end.
-fn own_credentials(process: &Process) -> Option<Arc<Credentials>> {
-    let shard = process.cluster.as_ref().and_then(|cluster| cluster.shard);
-    shard.is_none().then(|| process.shared())
+fn own_credentials(routes: &RouteRegistry) -> Option<Arc<Credentials>> {
+    routes
+        .forwarder()
+        .is_none()
+        .then(|| routes.process().shared())
 }
 
 /// Keeps the keys of token issuers up to date, and disconnects clients whose login is no longer
@@ -120,15 +122,15 @@ impl Topology {
     pub fn new(config: &Config, cx: TopologyContext) -> Self {
         let state = cx.state;
         state.set_client_registry(cx.process.client_registry.clone());
-        if let Some(credentials) = own_credentials(&cx.process) {
-            cx.process.security.set_authenticator(credentials);
-        }
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
         state.set_queues(cx.process.shared());
         let rejections = Arc::<GatewayState>::downgrade(&state);
         let routes = RouteRegistry::new(config, cx.process, rejections, cx.persistence, cx.tracer);
         state.set_registry(&routes);
+        if let Some(credentials) = own_credentials(&routes) {
+            routes.process().security.set_authenticator(credentials);
+        }
         let scope = || {
             TaskScope::new(
                 &CancellationToken::new(),
@@ -184,8 +186,9 @@ impl Topology {
             process.shared::<Credentials>().commit(credentials);
             process.security.set_limits(&config.settings.limits);
         }
-        if let Some(current) = &self.active.config {
-            self.routes.warn_of_reordering(current, &config);
+        let forwarder = self.routes.forwarder();
+        if let (Some(forwarder), Some(current)) = (&forwarder, &self.active.config) {
+            forwarder.warn_of_reordering(&self.routes, current, &config);
         }
         let (background, stop) = (&mut self.background, self.components.token());
         let draining = self.routes.activate(&config, routes, background, stop);
@@ -193,10 +196,9 @@ impl Topology {
         sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
 
         join_all(updates.into_iter().map(|update| update.commit())).await;
-        let shard = process.cluster.as_ref().and_then(|cluster| cluster.shard);
-        let span = shard.map_or_else(
+        let span = forwarder.map_or_else(
             Span::none,
-            |shard| error_span!(parent: None, "shard", shard = shard.index),
+            |forwarder| error_span!(parent: None, "shard", shard = forwarder.shard()),
         );
         for (index, task) in tasks {
             let component = &mut components[index];

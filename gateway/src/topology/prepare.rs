@@ -185,7 +185,7 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
-        let credentials = own_credentials(self.routes.process());
+        let credentials = own_credentials(&self.routes);
         let credentials = credentials.map(|credentials| credentials.prepare(&config.credentials));
         let mut prepared = PreparedTopology {
             config: Arc::clone(config),

@@ -93,7 +93,7 @@ impl Gateway {
         let (config, _) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
         let ((ready, started), mut task) = (oneshot::channel(), JoinSet::new());
         let on_ready = |started: process::Started| drop(ready.send(started.state));
-        task.spawn(Box::pin(process::start(
+        task.spawn(Box::pin(weida_gateway::start(
             config,
             CancellationToken::new(),
             on_ready,

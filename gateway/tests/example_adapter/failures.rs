@@ -10,7 +10,7 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
 use weida_bridge::{Adapter, ComponentContext, WEIDA};
 use weida_gateway::config::{self, ConfigInput};
-use weida_gateway::process::{self, ExitStatus};
+use weida_gateway::process::ExitStatus;
 
 /// An adapter whose task fails in the way selected by the broker's name.
 struct Failing;
@@ -69,7 +69,7 @@ async fn task_that_ends_by_itself_ends_the_process() {
              [[broker]]\nname = '{name}'\nurl = 'failing://localhost'\n"
         );
         let (config, _) = config::load_text(&input, text).unwrap();
-        let run = Box::pin(process::start(config, CancellationToken::new(), drop));
+        let run = Box::pin(weida_gateway::start(config, CancellationToken::new(), drop));
         let report = tokio::time::timeout(Duration::from_secs(30), run).await;
         assert_eq!(report.unwrap().exit, ExitStatus::Fatal, "{name}");
     }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::AnyAdapter;
 use weida_bridge::config::Diagnostics;
 use weida_gateway::config::{self, Config, ConfigInput};
-use weida_gateway::process::{self, ExitStatus};
+use weida_gateway::process::ExitStatus;
 
 /// A toy server with one queue to read. It passes every command except `GET` to the test, and drops
 /// the connection at the first `PUT`.
@@ -106,7 +106,7 @@ async fn example_adapter_delivers_before_it_acknowledges() {
         }
     };
     let (report, ()) = tokio::join!(
-        Box::pin(process::start(config, stop.clone(), drop)),
+        Box::pin(weida_gateway::start(config, stop.clone(), drop)),
         observe
     );
     assert_eq!(report.exit, ExitStatus::Drained);

@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::body::to_bytes;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -15,11 +13,10 @@ use tracing::info;
 use utoipa::ToSchema;
 use weida_bridge::auth::ClientSelector;
 
-use crate::admin::MAX_BODY;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::admin::shards::ShardClient;
+use crate::admin::shards::ShardRelay;
 use crate::monitor::{BanError, BanInfo, BanList, GatewayState};
 
 /// The longest note on a ban, in bytes.
@@ -48,7 +45,7 @@ pub(crate) struct NewBan {
 /// The number of connections that were closed.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Disconnected {
-    disconnected: usize,
+    pub(crate) disconnected: usize,
 }
 
 /// Lists the bans.
@@ -114,7 +111,7 @@ pub(in crate::admin) async fn remove(
 pub(in crate::admin) async fn disconnect(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    shards: Option<Extension<ShardClient>>,
+    relay: Option<Extension<Arc<dyn ShardRelay>>>,
     uri: Uri,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<Disconnected>, Problem> {
@@ -127,37 +124,11 @@ pub(in crate::admin) async fn disconnect(
         disconnected
     });
     let mut disconnected = work.await.map_err(|error| Problem::internal(&error))?;
-    // A request from another gateway has no `ShardClient`.
-    if let Some((Extension(shards), cluster)) = shards.zip(state.cluster())
-        && state.shard_count() > 1
-    {
-        // One shard of each gateway suffices, because its shards have the same `Security`.
-        let others = cluster.gateways.iter().filter(|gateway| !gateway.is_self);
-        let others = others.filter_map(|gateway| gateway.shards.first().copied());
-        let requests = others.map(|shard| disconnect_at(&shards, shard, &caller, uri.clone()));
-        for count in join_all(requests).await {
-            disconnected += count?;
-        }
+    // A request from another gateway has no relay.
+    if let Some(Extension(relay)) = relay {
+        disconnected += relay.disconnect(&state, caller, uri).await?;
     }
     Ok(Json(Disconnected { disconnected }))
-}
-
-/// Repeats a `disconnect` request at the owner of `shard`, and returns its count.
-async fn disconnect_at(
-    shards: &ShardClient,
-    shard: usize,
-    caller: &Caller,
-    uri: Uri,
-) -> Result<usize, Problem> {
-    let response = shards.post(shard, caller, uri).await?;
-    let status = response.status();
-    let body = to_bytes(response.into_body(), MAX_BODY).await;
-    match serde_json::from_slice(&body.unwrap_or_default()) {
-        Ok(Disconnected { disconnected }) => Ok(disconnected),
-        Err(_problem) => Err(Problem::busy(format!(
-            "the owner of shard {shard} returned HTTP {status}; try again"
-        ))),
-    }
 }
 
 fn parse(clients: &str) -> Result<ClientSelector, Problem> {

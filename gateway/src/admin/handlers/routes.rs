@@ -198,6 +198,7 @@ impl RouteView {
             latency_p50_seconds: latency(0.5),
             latency_p99_seconds: latency(0.99),
             shard: state.shard(),
+            #[cfg(feature = "cluster")]
             single_shard_reason: (state.shard().and_then(|_| state.config()))
                 .and_then(|config| config.single_shard_reason(route.config())),
             ..Self::from_config(route.config())

@@ -156,7 +156,7 @@ impl TapStream {
                     }
                 }
                 // The gateway may exit before the next tick.
-                () = self.state.removed().cancelled() => {
+                () = self.state.removed.cancelled() => {
                     return TapLine::End { reason: "handover".to_owned() };
                 }
                 mut record = self.tap.next(MAX_WAIT) => {

@@ -62,7 +62,8 @@ impl Gateway {
         let state = state();
         state.set_routes(Vec::new());
         let config = admin_config(Some(&token_file_with_three_roles()), false);
-        let server = AdminServer::start(&config, Arc::clone(&state)).unwrap();
+        let relay = Arc::new(crate::cluster::admin::Relay::default());
+        let server = AdminServer::start_with(&config, Arc::clone(&state), Some(relay)).unwrap();
         let (status, receiver) = watch::channel(cluster_status(name));
         state.join_cluster("plant", name, 3, receiver, Some(Arc::clone(network)));
         state.set_components(Vec::new());

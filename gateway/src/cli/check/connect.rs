@@ -3,12 +3,9 @@
 
 use futures_util::future::join_all;
 use weida_bridge::adapter::{AnySpec, ProbeResult, RoleKind};
-use weida_bridge::store::LogPart;
-use weida_cluster::ClusterError;
 
 use crate::cli::{BROKER_FAILED, OK, run, terminal};
 use crate::config::Config;
-use crate::process::cluster::open_log;
 
 /// Probes all brokers at once, and prints the results in the order of the file.
 pub(in crate::cli) fn run(config: &Config) -> u8 {
@@ -18,7 +15,11 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
         return terminal::out("no broker is configured");
     }
     let probes = join_all(brokers.iter().map(|spec| spec.probe()));
-    let probes = Box::pin(async { tokio::join!(probes, probe_cluster(config)) });
+    #[cfg(feature = "cluster")]
+    let cluster = crate::cluster::probe(config);
+    #[cfg(not(feature = "cluster"))]
+    let cluster = async { None::<(&str, Result<(), String>)> };
+    let probes = Box::pin(async { tokio::join!(probes, cluster) });
     let (results, cluster) = match run::runtime(config) {
         Ok(runtime) => run::block_on(runtime, probes),
         Err(code) => return code,
@@ -33,22 +34,6 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
             BROKER_FAILED
         }
     })
-}
-
-/// Reads the bounds of the cluster's members log, which creates that log if necessary.
-async fn probe_cluster(config: &Config) -> Option<(&str, Result<(), ClusterError>)> {
-    let cluster = config.cluster.as_ref()?;
-    let probe = async {
-        let log = open_log(config, cluster, LogPart::Members)?;
-        // A failed operation moves on to the next server.
-        for _ in 1..cluster.replicas.get() {
-            if log.bounds().await.is_ok() {
-                return Ok(());
-            }
-        }
-        log.bounds().await.map(drop).map_err(ClusterError::Log)
-    };
-    Some((&cluster.name, probe.await))
 }
 
 fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {

@@ -40,6 +40,7 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
 }
 
 /// Continues the description of a route with where it runs, if the cluster has several shards.
+#[cfg(feature = "cluster")]
 pub(super) fn placement(config: &Config, route: &RouteConfig) -> String {
     match config.single_shard_reason(route) {
         _ if !config.has_several_shards() => String::new(),

@@ -21,7 +21,7 @@ use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
 use crate::cli::{GlobalArgs, OK, config_input, terminal};
 use crate::config::{Config, DEFAULT_FILE, admin_location, load};
-use crate::process::{self, ExitStatus, Started};
+use crate::process::{ExitStatus, Started};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Arguments {
@@ -227,7 +227,7 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
     let ended = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
     let gateway = async {
-        let report = process::start(config, stop.clone(), move |started: Started| {
+        let report = crate::start(config, stop.clone(), move |started: Started| {
             // The receiver lives until the gateway ends.
             let _: Result<(), Started> = on_start.send(started);
         })

@@ -307,31 +307,6 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the settings of the engine that stands in for the route on another shard.
-    #[must_use]
-    pub fn forwarding_settings(&self) -> RouteSettings {
-        /// How many more messages than the route on shard 0 the engine holds. That route must fill
-        /// up first, because it applies the overflow policy.
-        const EXTRA_MESSAGES: usize = 256;
-        const EXTRA_BYTES: usize = 1 << 20;
-
-        let real = self.settings();
-        let large_messages = self.route.max_message_bytes.saturating_mul(2);
-        RouteSettings {
-            forwards: true,
-            requests: real.requests,
-            // A forwarded message may still have been waiting when its channel ended.
-            at_most_once: !real.keeps_until_sent,
-            buffer_messages: real.buffer_messages + real.max_in_flight + EXTRA_MESSAGES,
-            buffer_bytes: real
-                .buffer_bytes
-                .saturating_add(large_messages.max(EXTRA_BYTES)),
-            max_in_flight: 0,
-            overflow: real.overflow,
-            ..RouteSettings::default()
-        }
-    }
-
     /// Returns the payload size above which bodies are streamed, and the maximum number of
     /// concurrently streamed bodies. Returns `None` if the source, the destination or a setting
     /// needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.

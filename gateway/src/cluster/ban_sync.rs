@@ -26,9 +26,9 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// Sends the bans to each gateway that connects, until `shard` is removed.
-pub(super) async fn publish(shard: Arc<GatewayState>, network: Arc<ShardNetwork>) {
+pub(crate) async fn publish(shard: Arc<GatewayState>, network: Arc<ShardNetwork>) {
     let (mut channels, mut senders) = (network.listen(PRIMARY_SHARD, SERVICE), JoinSet::new());
-    while let Some(Some(channel)) = shard.removed().run_until_cancelled(channels.recv()).await {
+    while let Some(Some(channel)) = shard.removed.run_until_cancelled(channels.recv()).await {
         while senders.try_join_next().is_some() {}
         senders.spawn(send(channel, shard.bans().watch_row()));
     }
@@ -53,7 +53,7 @@ async fn send(mut channel: Channel, mut rows: watch::Receiver<Option<Bytes>>) ->
 }
 
 /// Applies the bans of each owner of shard 0. They stay active between two owners. Never returns.
-pub(super) async fn follow(state: Arc<GatewayState>, network: Arc<ShardNetwork>) {
+pub(crate) async fn follow(state: Arc<GatewayState>, network: Arc<ShardNetwork>) {
     loop {
         let mut channel = network.connect(PRIMARY_SHARD, SERVICE).await;
         if matches!(channel.read_u8().await, Ok(VERSION)) {

@@ -9,7 +9,9 @@
 //! [`wire`] describes the protocol.
 
 mod receiver;
+mod registry;
 mod sender;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -23,8 +25,9 @@ use tracing::warn;
 use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_bridge::engine::ForwardHandle;
 
-use super::{RouteHandle, RouteShared};
+pub(super) use self::registry::ShardForwarder;
 use crate::config::RouteConfig;
+use crate::route::{RouteHandle, RouteShared};
 use crate::storage::Persistence;
 
 /// How long a stopping shard waits for the other end. Clients then send their unconfirmed publishes
@@ -121,11 +124,6 @@ impl RouteShared {
 }
 
 impl RouteHandle {
-    /// Makes this configuration of a forwarded route the destination of moved spools.
-    pub(crate) fn accept_moves(self: &Arc<Self>) {
-        *self.shared.forwarded.lock() = Arc::downgrade(self);
-    }
-
     /// Forwards what `local` stored while the route still ran on this shard, once `local` has
     /// drained. The caller has paused this route, so that new messages do not overtake the spool.
     pub(crate) async fn forward_stored(self: Arc<Self>, local: Arc<RouteShared>) {
@@ -133,7 +131,7 @@ impl RouteHandle {
             let Some(orphan) = local.wait_for_orphan().await else {
                 return;
             };
-            orphan.send_spool(&self.ends).await;
+            orphan.send_spool(self.ends()).await;
             self.engine().set_paused(false);
             orphan.send_dead_letters(&self).await;
             let spooled = local.engine.counters().spooled;
@@ -142,7 +140,7 @@ impl RouteHandle {
         };
         tokio::select! {
             () = forward => {}
-            () = self.shared.wait_until_stopped() => {}
+            () = self.shared().wait_until_stopped() => {}
         }
         self.engine().set_paused(false);
     }

@@ -8,11 +8,11 @@ use weida_bridge::metrics::MetricsScope;
 use weida_cluster::{ClusterStatus, ShardStatus, ShardStorage as _};
 
 use super::*;
+use crate::cluster::copies::LocalCopies;
 use crate::config::{ConfigInput, load};
-use crate::process::cluster::copies::LocalCopies;
 use crate::process::create_resources;
 
-const FILE: &str = include_str!("../../../../tests/running/shards.toml");
+const FILE: &str = include_str!("../../../tests/running/shards.toml");
 
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
@@ -56,10 +56,10 @@ async fn occupied_port_fails_only_a_shard_that_starts_with_the_gateway() {
             state: resources.state.new_shard(0),
             gateway_id: resources.gateway_id,
             storage: Some(storage.unwrap()),
-            cluster: Some(ClusterContext {
-                network: ShardNetwork::new(2),
-                shard: Some(Shard { index: 0, epoch: 1 }),
-            }),
+            process: shard_process(
+                Some(ShardNetwork::new(2)),
+                Some(Shard { index: 0, epoch: 1 }),
+            ),
             sockets: Sockets::default(),
             tolerates_failures,
         };
@@ -93,7 +93,7 @@ async fn shard_that_is_handed_over_leaves_nothing_behind() {
     let cluster = config.cluster.as_ref().unwrap();
     let copies = LocalCopies::new(&config, cluster, &metrics).await.unwrap();
     let ((sender, owned), leave) = (mpsc::channel(2), CancellationToken::new());
-    let mut shards = Shards::new(resources, network, Sockets::default(), owned, leave);
+    let mut shards = OwnedShards::new(resources, network, Sockets::default(), owned, leave);
     let _front = shards.start_front(&config).await.unwrap();
     let has_route_series = || {
         let mut text = String::new();

@@ -16,10 +16,7 @@ use weida_bridge::store::{LogPart, LogSpec};
 
 use super::RouteConfig;
 use super::names::{check_reference, names, warn_unused};
-use super::process::{StoreEngine, StoreSettings, SyncMode};
-
-/// The folder in `data_dir` that holds the local copy of a cluster's store.
-pub const COPY_FOLDER: &str = "cluster-copy";
+use super::process::{COPY_FOLDER, StoreEngine, StoreSettings, SyncMode};
 
 /// The longest drain of one of several shards. It is short because the shard's clients and routes
 /// wait for the next owner. At-most-once messages that a sink has not taken by then are lost.
@@ -170,6 +167,15 @@ impl ClusterConfig {
 
 /// Reads `[cluster]`. If it is present, `store` becomes the local copy of the cluster's store.
 pub(super) fn read(
+    root: &Section,
+    data_dir: &Path,
+    mut store: StoreSettings,
+    out: &mut Diagnostics,
+) -> (Option<ClusterConfig>, StoreSettings) {
+    (read_table(root, data_dir, &mut store, out), store)
+}
+
+fn read_table(
     root: &Section,
     data_dir: &Path,
     store: &mut StoreSettings,

@@ -9,8 +9,8 @@ use tokio::io::{copy_bidirectional, duplex};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::{AnyAdapter, Process};
-use weida_bridge::cluster::{Channel, ClusterContext, Shard, ShardDialer, ShardNetwork};
+use weida_bridge::adapter::AnyAdapter;
+use weida_bridge::cluster::{Channel, Shard, ShardDialer, ShardNetwork};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{
     Ack, BoxFuture, ConnectionState, Counters, Delivery, Envelope, Outcome, Principal, SessionRef,
@@ -18,6 +18,7 @@ use weida_bridge::{
 };
 use weida_core::Fingerprint;
 
+use crate::cluster::shards::shard_process;
 use crate::config::{Config, ConfigInput, load_text};
 use crate::monitor::GatewayState;
 use crate::route::RouteHandle;
@@ -120,10 +121,7 @@ impl TestShard {
         let state = GatewayState::new("test".into(), key, MetricsScope::default());
         let persistence = Persistence::load(disk.store(), CancellationToken::new());
         let cx = TopologyContext {
-            process: Arc::new(Process {
-                cluster: Some(ClusterContext { network, shard }),
-                ..Process::default()
-            }),
+            process: Arc::new(shard_process(Some(network), shard)),
             state: Arc::clone(&state),
             persistence: Some(Arc::new(persistence.await.unwrap())),
             tracer: Arc::default(),

@@ -1,4 +1,4 @@
-//! `cluster status` and `cluster import`.
+//! `cluster status`, `cluster import`, and the `store` command in a cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,9 +9,11 @@ use serde_json::{Value, json};
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
-use super::{GlobalArgs, config_input, terminal};
-use crate::config::{load, shard_folders};
-use crate::process::cluster;
+use super::store::{self, fail, progress};
+use super::{GlobalArgs, OK, config_input, terminal};
+use crate::cluster;
+use crate::config::{ClusterConfig, Config, StoreSettings, load, shard_folders};
+use crate::storage::log::FolderError;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -51,6 +53,53 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         }
         Command::Import { folder, replace } => import(global, folder.as_deref(), *replace),
     }
+}
+
+/// Runs the `store` command on the cluster's store, or on this gateway's copies of it.
+pub(super) fn run_store(
+    config: &Config,
+    cluster: &ClusterConfig,
+    command: &store::Command,
+) -> Result<u8, u8> {
+    match command {
+        store::Command::Repair { .. } | store::Command::Restore { .. } => Err(terminal::fail_with(
+            "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
+             backup, run `weida-gateway cluster import FOLDER --replace`",
+        )),
+        store::Command::Backup { folder } => back_up_shards(config, cluster, folder),
+        _ if config.has_several_shards() => {
+            let copies = shard_folders(&config.store.path);
+            if copies.is_empty() {
+                return Err(terminal::fail_with("this gateway has no copy of a shard"));
+            }
+            copies.into_iter().try_fold(OK, |code, path| {
+                let store = config.store.clone();
+                let settings = StoreSettings { path, ..store };
+                Ok(code.max(store::run_on(config, &settings, command)?))
+            })
+        }
+        _ => store::run_on(config, &config.store, command),
+    }
+}
+
+/// Reads all shards from the cluster's logs, because a gateway's copies may be incomplete.
+fn back_up_shards(config: &Config, cluster: &ClusterConfig, folder: &Path) -> Result<u8, u8> {
+    let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
+    if folder
+        .read_dir()
+        .is_ok_and(|mut files| files.next().is_some())
+    {
+        return Err(failed(&FolderError::NotEmpty(folder.to_owned())));
+    }
+    let backup = Box::pin(cluster::back_up(
+        config,
+        cluster,
+        folder,
+        progress("copied"),
+    ));
+    let rows = block_on(runtime(config)?, backup).map_err(|error| failed(&error.reason))?;
+    let folder = folder.display();
+    Ok(terminal::out(format!("copied {rows} records to {folder}")))
 }
 
 fn describe(cluster: &Value) -> String {
@@ -101,7 +150,7 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
     let Some(settings) = &config.cluster else {
         return Err(terminal::fail_with("the configuration has no [cluster]"));
     };
-    super::store::check_user(&config)?;
+    store::check_user(&config)?;
     let folder = backup.unwrap_or(&settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.
     let mut folders = shard_folders(folder);
@@ -118,13 +167,13 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
                 copies.display()
             )));
         }
-        super::store::open_intact(folder, copies)?;
+        store::open_intact(folder, copies)?;
     }
     terminal::note(format!(
         "waiting for the store of cluster {}",
         settings.name
     ));
-    let progress = super::store::progress("copied");
+    let progress = progress("copied");
     let import = Box::pin(cluster::import(
         &config, settings, &folders, replace, progress,
     ));

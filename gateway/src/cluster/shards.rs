@@ -4,7 +4,7 @@
 //! owned --> starting --> running --(hand over, or shutdown)--> draining --> released
 //! ```
 //!
-//! Each start and each drain is a task of its own. A gateway without a cluster has no shards.
+//! Each start and each drain is a task of its own.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -19,13 +19,16 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{Instrument as _, Span, error_span, info, warn};
+use weida_bridge::BoxFuture;
+use weida_bridge::adapter::Process;
 use weida_bridge::cluster::{ClusterContext, PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_cluster::OwnedShard;
 
+use super::forward::ShardForwarder;
 use super::labels;
 use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
-use crate::monitor::GatewayState;
 use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
+use crate::process::shards::{Placer, RunningShard, ShardEvent, Shards};
 use crate::process::sockets::Sockets;
 use crate::process::watch::CounterWatch;
 use crate::process::{RunError, fatal, identity, storage_failure};
@@ -35,46 +38,29 @@ use crate::topology::drain::DrainReport;
 
 /// The shards of this gateway.
 #[derive(Debug)]
-pub(in crate::process) struct Shards {
+pub(super) struct OwnedShards {
     resources: Arc<Resources>,
     /// `None` unless the cluster has several shards.
     network: Option<Arc<ShardNetwork>>,
     sockets: Sockets,
-    starting: JoinSet<Result<RunningShard, RunError>>,
-    pub(in crate::process) running: BTreeMap<usize, RunningShard>,
+    starting: JoinSet<Result<LocalShard, RunError>>,
+    running: BTreeMap<usize, LocalShard>,
     draining: JoinSet<DrainReport>,
     /// The drains of all shards except shard 0. It is closed, so a wait ends whenever it is empty.
     other_drains: TaskTracker,
     owned: mpsc::Receiver<OwnedShard>,
     leave: CancellationToken,
-    /// Ends all drains at once.
-    pub(in crate::process) abort: CancellationToken,
 }
 
-/// A shard whose routes and components run.
+/// A running shard with its ownership.
 #[derive(Debug)]
-pub(in crate::process) struct RunningShard {
-    pub(in crate::process) topology: Topology,
-    pub(in crate::process) state: Arc<GatewayState>,
-    pub(in crate::process) counters: CounterWatch,
-    /// The start from which `strict_start` counts. `None` for a shard that has moved to a running
-    /// gateway, which must not stop because of it.
-    pub(in crate::process) started_at: Option<Instant>,
+struct LocalShard {
+    running: RunningShard,
     /// Last, so that the log is released after the topology has been dropped.
     ownership: OwnedShard,
 }
 
-/// A change of the shards.
-#[derive(Debug)]
-pub(in crate::process) enum ShardEvent {
-    /// A shard has begun to start or to drain, or has been released.
-    Progress,
-    Started,
-    FailedToStart(RunError),
-    Panicked(JoinError),
-}
-
-impl Shards {
+impl OwnedShards {
     pub(super) fn new(
         resources: Arc<Resources>,
         network: Option<Arc<ShardNetwork>>,
@@ -94,18 +80,11 @@ impl Shards {
             other_drains,
             owned,
             leave,
-            abort: CancellationToken::new(),
         }
     }
 
-    /// Returns the shards of a gateway without a cluster.
-    pub(in crate::process) fn none(resources: Arc<Resources>) -> Self {
-        let (owned, leave) = (mpsc::channel(1).1, CancellationToken::new());
-        Self::new(resources, None, Sockets::default(), owned, leave)
-    }
-
     /// Starts the front end, if the cluster has several shards.
-    pub(in crate::process) async fn start_front(
+    pub(super) async fn start_front(
         &self,
         config: &Arc<Config>,
     ) -> Result<Option<Topology>, RunError> {
@@ -119,10 +98,7 @@ impl Shards {
             state: Arc::clone(&resources.state),
             gateway_id: resources.gateway_id,
             storage: None,
-            cluster: Some(ClusterContext {
-                network,
-                shard: None,
-            }),
+            process: shard_process(Some(network), None),
             sockets: self.sockets.try_clone().map_err(fatal)?,
             tolerates_failures: false,
         };
@@ -131,20 +107,7 @@ impl Shards {
         Ok(Some(topology))
     }
 
-    /// Returns whether a shard is starting, with a configuration that a reload would not reach.
-    pub(in crate::process) fn is_starting(&self) -> bool {
-        !self.starting.is_empty()
-    }
-
-    /// Waits for the next change. While `is_reloading`, no shard begins to start or to drain.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    pub(in crate::process) async fn next(
-        &mut self,
-        config: &Arc<Config>,
-        is_reloading: bool,
-    ) -> ShardEvent {
+    async fn next_event(&mut self, config: &Arc<Config>, is_reloading: bool) -> ShardEvent {
         tokio::select! {
             biased;
             interrupted = interruption(&mut self.running, is_reloading) => match interrupted {
@@ -182,7 +145,7 @@ impl Shards {
         let (config, span) = (Arc::clone(config), self.span(owned.index));
         let start = async move {
             let sockets = sockets.map_err(fatal)?;
-            RunningShard::start(&resources, &config, network, sockets, owned).await
+            LocalShard::start(&resources, &config, network, sockets, owned).await
         };
         self.starting.spawn(Box::pin(start).instrument(span));
     }
@@ -193,7 +156,10 @@ impl Shards {
         let Some(shard) = self.running.remove(&index) else {
             return;
         };
-        let (process, abort) = (Arc::clone(&self.resources.state), self.abort.clone());
+        let (process, abort) = (
+            Arc::clone(&self.resources.state),
+            self.resources.abort.clone(),
+        );
         let has_several = self.network.is_some();
         let others = self.other_drains.clone();
         let token = (index != PRIMARY_SHARD).then(|| others.token());
@@ -207,7 +173,7 @@ impl Shards {
                 abort.run_until_cancelled(drained).await;
                 timeout = timeout.saturating_sub(start.elapsed());
             }
-            let shutdown = shard.topology.into_shutdown();
+            let shutdown = shard.running.topology.into_shutdown();
             let report = shutdown.run(timeout, &abort).await;
             process.remove_shard(index);
             drop(shard.ownership);
@@ -238,11 +204,7 @@ impl Shards {
 
     /// Leaves the cluster, and drains all shards by `deadline`. One of several shards takes at most
     /// [`HANDOVER_TIMEOUT`], unless an operator has chosen the deadline (`is_explicit`).
-    pub(in crate::process) async fn leave(
-        &mut self,
-        deadline: Instant,
-        is_explicit: bool,
-    ) -> DrainReport {
+    async fn leave_cluster(&mut self, deadline: Instant, is_explicit: bool) -> DrainReport {
         self.leave.cancel();
         self.owned.close();
         while self.owned.try_recv().is_ok() {}
@@ -271,9 +233,53 @@ impl Shards {
     }
 }
 
+impl Shards for OwnedShards {
+    fn running(&self) -> Vec<&RunningShard> {
+        Vec::from_iter(self.running.values().map(|shard| &shard.running))
+    }
+
+    fn running_mut(&mut self) -> Vec<&mut RunningShard> {
+        Vec::from_iter(self.running.values_mut().map(|shard| &mut shard.running))
+    }
+
+    fn placer(&self, shard: Option<usize>) -> Placer {
+        let placement = shard.map_or(Placement::Front, Placement::Shard);
+        Box::new(move |config| config.placed(placement))
+    }
+
+    fn is_starting(&self) -> bool {
+        !self.starting.is_empty()
+    }
+
+    fn next<'a>(
+        &'a mut self,
+        config: &'a Arc<Config>,
+        is_reloading: bool,
+    ) -> BoxFuture<'a, ShardEvent> {
+        Box::pin(self.next_event(config, is_reloading))
+    }
+
+    fn leave(&mut self, deadline: Instant, is_explicit: bool) -> BoxFuture<'_, DrainReport> {
+        Box::pin(self.leave_cluster(deadline, is_explicit))
+    }
+}
+
+/// Returns the shared state of a shard's components, or without `shard` that of the front end's.
+/// `network` is `None` if the cluster has one shard.
+pub(super) fn shard_process(network: Option<Arc<ShardNetwork>>, shard: Option<Shard>) -> Process {
+    let process = Process {
+        cluster: (network.clone()).map(|network| ClusterContext { network, shard }),
+        ..Process::default()
+    };
+    if let Some((network, shard)) = network.zip(shard) {
+        ShardForwarder { network, shard }.install(&process);
+    }
+    process
+}
+
 /// Waits until a task of a shard panics, or returns a shard that must be handed over.
 async fn interruption(
-    running: &mut BTreeMap<usize, RunningShard>,
+    running: &mut BTreeMap<usize, LocalShard>,
     is_reloading: bool,
 ) -> Result<usize, JoinError> {
     let mut waits = FuturesUnordered::new();
@@ -281,7 +287,7 @@ async fn interruption(
         waits.push(async move {
             tokio::select! {
                 () = shard.ownership.hand_over.cancelled(), if !is_reloading => Ok(*index),
-                panic = shard.topology.wait_for_panic() => Err(panic),
+                panic = shard.running.topology.wait_for_panic() => Err(panic),
             }
         });
     }
@@ -291,7 +297,7 @@ async fn interruption(
     }
 }
 
-impl RunningShard {
+impl LocalShard {
     async fn start(
         resources: &Resources,
         config: &Arc<Config>,
@@ -327,10 +333,7 @@ impl RunningShard {
             state: Arc::clone(&state),
             gateway_id,
             storage: Some(storage.map_err(storage_failure)?),
-            cluster: network.map(|network| ClusterContext {
-                network,
-                shard: Some(Shard { index, epoch }),
-            }),
+            process: shard_process(network, Some(Shard { index, epoch })),
             sockets,
             tolerates_failures: !is_startup,
         };
@@ -338,13 +341,14 @@ impl RunningShard {
         if is_alone {
             warn_unused_sockets(topology.unused_sockets());
         }
-        Ok(Self {
+        let running = RunningShard {
+            index,
             topology,
             state,
             counters: CounterWatch::default(),
             started_at: is_startup.then(Instant::now),
-            ownership,
-        })
+        };
+        Ok(Self { running, ownership })
     }
 }
 

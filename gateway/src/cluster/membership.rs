@@ -1,21 +1,20 @@
 //! This gateway's view of its cluster, and the alarms and metrics that follow from it.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use utoipa::ToSchema;
+use weida_bridge::BoxFuture;
 use weida_bridge::cluster::{PRIMARY_SHARD, ShardNetwork};
 use weida_bridge::metrics::DescriptorEncoder;
 use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
 
-use super::GatewayState;
-use super::alarms::{Alarm, alarm};
+use crate::monitor::{Alarm, ClusterView, GatewayState, GatewayView, Membership, ShardView, alarm};
 
 /// How long the log may be unavailable, or a shard without an owner, before it counts as an outage.
 /// A leader election or a handover takes less time.
@@ -35,64 +34,6 @@ pub(super) mod metrics {
         LOG_AVAILABLE: Gauge "cluster_log_available" []
             "1 while this gateway can read and write the cluster's logs.";
     }
-}
-
-/// The gateway's place in its cluster.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct ClusterView {
-    /// `cluster.name`.
-    pub name: String,
-    /// The name of this gateway in `gateways`.
-    pub gateway: String,
-    /// `active` if this gateway owns a shard, otherwise `standby`.
-    pub role: &'static str,
-    /// The owner of shard 0, if one is known.
-    pub active: Option<String>,
-    /// The `position` of shard 0.
-    pub position: u64,
-    /// The largest `lag` of a shard.
-    pub lag: u64,
-    /// Why this gateway cannot read or write a log at the moment.
-    pub problem: Option<String>,
-    /// The gateways of the cluster.
-    pub gateways: Vec<GatewayView>,
-    /// The shards, in order.
-    pub shards: Vec<ShardView>,
-}
-
-/// A gateway of the cluster.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct GatewayView {
-    /// The gateway's host name and admin address.
-    pub name: String,
-    /// The address at which other gateways reach it. There is none with one shard.
-    pub address: Option<String>,
-    /// `joining`, `running`, `leaving` or `silent`.
-    pub state: &'static str,
-    /// Whether this is the gateway that responds.
-    pub is_self: bool,
-    /// The shards that it owns.
-    pub shards: Vec<usize>,
-}
-
-/// A shard of the cluster.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
-pub struct ShardView {
-    /// The number of the shard, from 0.
-    pub index: usize,
-    /// The gateway that runs the shard.
-    pub owner: Option<String>,
-    /// The gateway that keeps a copy in order to take over.
-    pub standby: Option<String>,
-    /// Whether the gateway that responds is the owner.
-    pub is_local: bool,
-    /// The number of the last record in the shard's log.
-    pub position: u64,
-    /// The number of log records that the standby has not read yet.
-    pub lag: u64,
-    /// Why the owner or the standby cannot use the shard's log at the moment, or that this gateway
-    /// cannot reach the owner.
-    pub problem: Option<String>,
 }
 
 impl From<&GatewayStatus> for GatewayView {
@@ -127,7 +68,7 @@ impl From<&ShardStatus> for ShardView {
 }
 
 #[derive(Debug)]
-pub(super) struct Membership {
+struct Member {
     cluster: String,
     gateway: String,
     shards: usize,
@@ -147,7 +88,13 @@ enum Outage {
     Unreachable(usize),
 }
 
-impl Membership {
+impl Member {
+    fn is_unreachable(&self, shard: usize) -> bool {
+        (self.network.as_ref()).is_some_and(|network| network.is_unreachable(shard))
+    }
+}
+
+impl Membership for Member {
     fn view(&self) -> ClusterView {
         let status = self.status.borrow().clone();
         // The status has no shards before the gateway has read the logs.
@@ -181,12 +128,21 @@ impl Membership {
         }
     }
 
-    fn is_unreachable(&self, shard: usize) -> bool {
-        (self.network.as_ref()).is_some_and(|network| network.is_unreachable(shard))
+    fn shard_count(&self) -> usize {
+        self.shards
     }
 
-    /// Returns why the gateway should not get clients of a cluster with several shards.
-    pub(super) fn readiness_problem(&self) -> Option<String> {
+    fn is_standby(&self) -> bool {
+        let status = self.status.borrow();
+        self.shards == 1 && !status.shards.iter().any(|shard| shard.is_local)
+    }
+
+    fn joined(&self) -> BoxFuture<'_, bool> {
+        let mut status = self.status.clone();
+        Box::pin(async move { status.wait_for(|status| status.has_joined).await.is_ok() })
+    }
+
+    fn readiness_problem(&self) -> Option<String> {
         let status = self.status.borrow().clone();
         match (status.has_joined, status.problem) {
             (true, _) => self.cut_off.lock().clone(),
@@ -195,8 +151,7 @@ impl Membership {
         }
     }
 
-    /// Updates the outages, and returns an alarm for each that has lasted.
-    pub(super) fn sample(&self, now: Instant) -> Vec<Alarm> {
+    fn sample(&self, now: Instant) -> Vec<Alarm> {
         let status = self.status.borrow().clone();
         let previous = std::mem::take(&mut *self.outages.lock());
         let mut current = BTreeMap::new();
@@ -234,29 +189,28 @@ impl Membership {
         *self.cut_off.lock() = cut_off;
         alarms
     }
-}
 
-impl ClusterView {
     #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
-    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let view = self.view();
         let mut family = metrics::GATEWAYS.describe(encoder)?;
         for state in ["joining", "running", "leaving", "silent"] {
-            let gateways = self.gateways.iter();
+            let gateways = view.gateways.iter();
             let count = gateways.filter(|gateway| gateway.state == state).count();
             let labels = [("state", state)];
             (family.encode_family(&labels)?).encode_gauge(&(count as f64))?;
         }
         let mut family = metrics::LAG.describe(encoder)?;
-        for shard in &self.shards {
+        for shard in &view.shards {
             let labels = [("shard", shard.index.to_string())];
             (family.encode_family(&labels)?).encode_gauge(&(shard.lag as f64))?;
         }
-        let owned = self.shards.iter().filter(|shard| shard.is_local);
-        let unowned = self.shards.iter().filter(|shard| shard.owner.is_none());
+        let owned = view.shards.iter().filter(|shard| shard.is_local);
+        let unowned = view.shards.iter().filter(|shard| shard.owner.is_none());
         for (metric, value) in [
             (metrics::SHARDS_OWNED, owned.count()),
             (metrics::SHARDS_UNOWNED, unowned.count()),
-            (metrics::LOG_AVAILABLE, self.problem.is_none().into()),
+            (metrics::LOG_AVAILABLE, view.problem.is_none().into()),
         ] {
             metric.describe(encoder)?.encode_gauge(&(value as f64))?;
         }
@@ -276,52 +230,24 @@ impl GatewayState {
         status: watch::Receiver<ClusterStatus>,
         network: Option<Arc<ShardNetwork>>,
     ) {
-        self.shared.membership.get_or_init(|| Membership {
-            cluster: cluster.to_owned(),
-            gateway: gateway.to_owned(),
-            shards,
-            status,
-            network,
-            outages: Mutex::default(),
-            cut_off: Mutex::default(),
+        self.shared.membership.get_or_init(|| {
+            Box::new(Member {
+                cluster: cluster.to_owned(),
+                gateway: gateway.to_owned(),
+                shards,
+                status,
+                network,
+                outages: Mutex::default(),
+                cut_off: Mutex::default(),
+            })
         });
         // The admin server waits for the network.
         self.shards.send_modify(|_| {});
     }
 
-    /// Returns the gateway's place in its cluster, if it is in one.
-    #[must_use]
-    pub fn cluster(&self) -> Option<ClusterView> {
-        self.shared.membership.get().map(Membership::view)
-    }
-
-    /// Waits until the gateway has joined its cluster. Returns false if it never will.
-    pub(crate) async fn wait_until_joined(&self) -> bool {
-        let Some(membership) = self.shared.membership.get() else {
-            return false;
-        };
-        let mut status = membership.status.clone();
-        status.wait_for(|status| status.has_joined).await.is_ok()
-    }
-
-    /// Returns the number of shards, which is 1 without a cluster.
-    #[must_use]
-    pub fn shard_count(&self) -> usize {
-        let membership = self.shared.membership.get();
-        membership.map_or(1, |membership| membership.shards)
-    }
-
     /// Returns the network of a cluster with several shards.
     pub(crate) fn network(&self) -> Option<&Arc<ShardNetwork>> {
-        self.shared.membership.get()?.network.as_ref()
-    }
-
-    /// Returns whether the gateway is in a cluster with one shard, and does not own it.
-    #[must_use]
-    pub fn is_standby(&self) -> bool {
-        self.shared.membership.get().is_some_and(|membership| {
-            let status = membership.status.borrow();
-            membership.shards == 1 && !status.shards.iter().any(|shard| shard.is_local)
-        })
+        let member: &dyn Any = self.membership()?;
+        member.downcast_ref::<Member>()?.network.as_ref()
     }
 }

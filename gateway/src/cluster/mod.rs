@@ -1,8 +1,15 @@
-//! Joins a cluster, and ends the process if it loses its place there.
+//! Runs the gateway as a member of a cluster. This module needs the `cluster` feature.
+//!
+//! It joins the cluster, and ends the process if it loses its place there. The lower layers reach it
+//! only through four traits: `Forwarder` (routes), `Membership` (the monitor), `ShardRelay` (the
+//! admin API) and `Shards` (the event loop).
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `shards` | Starts and drains the topologies of the shards that this gateway owns |
+//! | `shards`, `states` | Starts and drains the topologies of the shards that this gateway owns |
+//! | `forward` | Passes messages to the routes that run only on shard 0 |
+//! | `membership` | This gateway's view of the cluster, with its alarms and metrics |
+//! | `admin`, `ban_sync` | Passes admin requests to their shard, and bans to every gateway |
 //! | `copies` | The local copies of the shards' stores |
 //! | `salvage` | Keeps the copy of a shard whose log has lost records |
 //! | `labels` | The rows that tie a shard's store to its cluster |
@@ -10,11 +17,16 @@
 //! | `transfer` | `cluster import`, and the backup of several shards |
 
 mod address;
+pub(crate) mod admin;
+mod ban_sync;
 mod copies;
+mod forward;
 mod labels;
+mod membership;
 mod network;
 mod salvage;
 mod shards;
+mod states;
 mod transfer;
 
 use std::net::SocketAddr;
@@ -34,14 +46,16 @@ use weida_cluster::{
 use weida_core::Fingerprint;
 
 use self::copies::LocalCopies;
+pub use self::membership::metrics::ALL as METRICS;
 use self::network::Transport;
-pub(super) use self::shards::{ShardEvent, Shards};
+use self::shards::OwnedShards;
 pub(crate) use self::transfer::{back_up, import};
-use super::resources::Resources;
-use super::sockets::Sockets;
-use super::{DataDir, ExitStatus, RunError, fatal};
-use crate::config::{COPY_FOLDER, ClusterConfig, Config, shard_folders};
+use crate::config::{ClusterConfig, Config};
+use crate::process::resources::Resources;
+use crate::process::sockets::Sockets;
+use crate::process::{DataDir, ExitStatus, Host, OnReady, RunError, fatal, serve};
 use crate::telemetry::logging;
+use crate::topology::drain::DrainReport;
 
 /// The size that a log may have beyond twice the size of its store. A gateway that starts to follow
 /// the log reads all of it.
@@ -60,7 +74,7 @@ impl From<ClusterError> for RunError {
 }
 
 /// The tasks that keep this gateway in its cluster.
-pub(super) struct ClusterTasks {
+struct ClusterTasks {
     /// It has its own task, so that heartbeats do not wait for the event loop.
     coordinator: JoinSet<Result<(), CoordinatorError>>,
     leave: CancellationToken,
@@ -69,15 +83,40 @@ pub(super) struct ClusterTasks {
     settings: ClusterConfig,
 }
 
-/// Joins the cluster. The returned [`Shards`] receives the shards that this gateway gets to own.
-pub(super) async fn join(
+/// Runs a gateway whose configuration has `[cluster]`, until it stops or loses its place.
+pub(crate) async fn run(
+    host: Host,
+    sockets: Sockets,
+    data_dir: &DataDir,
+    ready: OnReady<'_>,
+) -> Result<DrainReport, RunError> {
+    let (config, stop) = (Arc::clone(&host.config), host.stop.clone());
+    let settings = config.cluster.as_ref().expect("the caller has checked it");
+    let startup = host.start_admin(Some(Arc::new(admin::Relay::default())))?;
+    let (resources, admin) = (Arc::clone(&startup.resources), startup.admin.address());
+    let joining = Box::pin(join(&config, settings, resources, sockets, admin, data_dir));
+    let (tasks, shards) = joining.await?;
+    let serving = Box::pin(async {
+        let front = shards.start_front(&config).await?;
+        serve(startup, front, Box::new(shards), ready).await
+    });
+    tasks.supervise(serving).await.map_err(|mut error| {
+        if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
+            error.exit = ExitStatus::DrainExpired;
+        }
+        error
+    })
+}
+
+/// Joins the cluster. The returned [`OwnedShards`] receives the shards that this gateway gets to own.
+async fn join(
     config: &Arc<Config>,
     cluster: &ClusterConfig,
     resources: Arc<Resources>,
     sockets: Sockets,
     admin: SocketAddr,
     data_dir: &DataDir,
-) -> Result<(ClusterTasks, Shards), RunError> {
+) -> Result<(ClusterTasks, OwnedShards), RunError> {
     check_imported(cluster)?;
     let state = &resources.state;
     let (status, observed) = watch::channel(ClusterStatus::default());
@@ -144,14 +183,14 @@ pub(super) async fn join(
             never = maintain => match never {},
         }
     });
-    let shards = Shards::new(resources, network, sockets, owned, leave);
+    let shards = OwnedShards::new(resources, network, sockets, owned, leave);
     Ok((tasks, shards))
 }
 
 impl ClusterTasks {
     /// Runs `serving`, and then leaves the cluster. If this gateway loses a shard, `serving` is
     /// dropped without a drain, because another gateway may be serving by then.
-    pub(super) async fn supervise<T>(
+    async fn supervise<T>(
         mut self,
         serving: impl Future<Output = Result<T, RunError>>,
     ) -> Result<T, RunError> {
@@ -193,8 +232,24 @@ impl ClusterTasks {
     }
 }
 
+/// Reads the bounds of the cluster's members log, which creates that log if necessary.
+pub(crate) async fn probe(config: &Config) -> Option<(&str, Result<(), ClusterError>)> {
+    let cluster = config.cluster.as_ref()?;
+    let probe = async {
+        let log = open_log(config, cluster, LogPart::Members)?;
+        // A failed operation moves on to the next server.
+        for _ in 1..cluster.replicas.get() {
+            if log.bounds().await.is_ok() {
+                return Ok(());
+            }
+        }
+        log.bounds().await.map(drop).map_err(ClusterError::Log)
+    };
+    Some((&cluster.name, probe.await))
+}
+
 /// Opens one of the cluster's logs. It connects on first use.
-pub(crate) fn open_log(
+fn open_log(
     config: &Config,
     cluster: &ClusterConfig,
     part: LogPart,
@@ -219,27 +274,6 @@ fn profile(config: &Config, cluster: &ClusterConfig, name: String, key: Fingerpr
         settings: settings.map(|(key, value)| (key.to_owned(), value)).into(),
         ..Profile::default()
     }
-}
-
-/// Refuses to start a former member of a cluster with a new, empty store.
-pub(super) fn check_standalone(config: &Config) -> Result<(), RunError> {
-    let copy = config.gateway.data_dir.join(COPY_FOLDER);
-    let store = &config.store.path;
-    if !copy.exists() || store.exists() {
-        return Ok(());
-    }
-    let has_shards = !shard_folders(&copy).is_empty();
-    let (copy, store) = (copy.display(), store.display());
-    Err(RunError::storage(match has_shards {
-        true => format!(
-            "this gateway was in a cluster with several shards; delete {copy} to start with an \
-             empty store"
-        ),
-        false => format!(
-            "this gateway was in a cluster; rename {copy} to {store} to keep its copy of the \
-             store, or delete it"
-        ),
-    }))
 }
 
 /// Refuses to join while the gateway has a store of its own.
