@@ -52,10 +52,12 @@ pub use self::spec::{
     RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
 };
 pub use self::stats::{DeliveryReports, LoopKind, RouteStats};
+#[cfg(feature = "cluster")]
+use crate::cluster::{LogSpec, ReplicatedLog};
 use crate::config::{Config, Diagnostics};
-use crate::store::{LogSpec, ReplicatedLog};
 
 /// The result of [`Adapter::open_log`].
+#[cfg(feature = "cluster")]
 pub type OpenedLog = Result<std::sync::Arc<dyn ReplicatedLog>, ComponentError>;
 
 /// One kind of broker connection or listener.
@@ -77,7 +79,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// Otherwise each of them gets its own component.
     const SHARED: bool = false;
     /// Whether this listener spreads its clients over the shards of a cluster. It is then built for
-    /// each shard, and as a front end on each gateway. See [`cluster`](crate::cluster).
+    /// each shard, and as a front end on each gateway.
     const SHARDED: bool = false;
     /// A key in `route.from` or `route.to` that selects this adapter, in place of the `broker` or
     /// `listener` key. Only for a [shared](Self::SHARED) adapter.
@@ -204,6 +206,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
 
     /// Returns a client for the log of a cluster at this broker, without connecting. The default is
     /// `None`, for a broker that cannot hold one.
+    #[cfg(feature = "cluster")]
     fn open_log(_spec: &ComponentSpec<Self>, _log: &LogSpec) -> Option<OpenedLog> {
         None
     }

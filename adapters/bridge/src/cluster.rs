@@ -1,9 +1,12 @@
-//! Connects the components of a cluster's shards to each other.
+//! Connects the components of a cluster's shards to each other, and describes the log that
+//! replicates their stores. This module needs the `cluster` feature.
 //!
 //! A shard is a set of components and routes with its own store, which one gateway runs at a time.
 //! A component offers a named service with [`ShardNetwork::listen`], and the components of other
 //! shards open byte streams to it with [`ShardNetwork::connect`]. Both ends are gateways of the same
 //! cluster, and trust each other. See `docs/decisions/0062-shards.md`.
+
+mod log;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+pub use self::log::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use crate::BoxFuture;
 
 /// The most shards of a cluster.

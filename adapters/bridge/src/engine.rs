@@ -13,6 +13,7 @@ mod ack;
 mod breaker;
 mod counters;
 mod dedup;
+#[cfg(feature = "cluster")]
 mod forward;
 mod rate;
 mod request;
@@ -43,6 +44,7 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
+#[cfg(feature = "cluster")]
 pub use self::forward::{ForwardHandle, ForwardedItem};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
@@ -183,7 +185,11 @@ impl Shared {
         }
         let core = &self.core;
         let has_work = |(_, can_accept): &mut (Waker, bool)| {
-            core.is_closed() || core.has_forwarded() || (*can_accept && core.has_deliveries(now))
+            #[cfg(feature = "cluster")]
+            if core.has_forwarded() {
+                return true;
+            }
+            core.is_closed() || (*can_accept && core.has_deliveries(now))
         };
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
         if self.driver.is_some() {
@@ -392,18 +398,12 @@ impl Engine {
         let now = Instant::now();
         let mut shared = self.lock();
         shared.core.discard(messages, payload_bytes, outcome, now);
+        #[cfg(feature = "cluster")]
         if shared.core.has_forwarded() {
             drop(shared);
             // Wakes the `ForwardHandle`, which sends the count.
             self.update(|_, _| ());
         }
-    }
-
-    /// Returns the number of messages that a closed forwarding engine has lost, or may have lost.
-    /// The route on shard 0 has not counted them.
-    #[must_use]
-    pub fn lost_unforwarded(&self) -> u64 {
-        self.lock().core.lost_unforwarded()
     }
 
     /// Returns the route's counters.

@@ -18,7 +18,7 @@
 //! | Delivery results | [`outcome`], [`RequestFailure`] |
 //! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`acl`], [`status`]; `memory` |
 //! | Sessions and persistence | [`session`], [`store`] |
-//! | Shards of a cluster | [`cluster`] |
+//! | Shards of a cluster | `cluster` |
 //! | Resource limits | [`limits`], [`pressure`] |
 //! | Tasks and reconnects | [`scope`], [`backoff`] |
 //! | Metric names | [`metrics`](mod@metrics) |
@@ -55,6 +55,7 @@ pub mod auth;
 pub mod backoff;
 pub mod body;
 pub mod clients;
+#[cfg(feature = "cluster")]
 pub mod cluster;
 pub mod config;
 pub mod engine;

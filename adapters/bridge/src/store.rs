@@ -18,13 +18,11 @@ use crate::BoxFuture;
 
 mod batch;
 mod clock;
-mod log;
 mod memory;
 pub mod record;
 
 pub use batch::{Batch, KeyRange, Write};
 pub use clock::{ClockReading, StoreClock, Uptime};
-pub use log::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 pub use memory::MemoryStore;
 
 /// An ordered key-value store.

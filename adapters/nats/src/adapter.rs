@@ -254,7 +254,7 @@ impl Adapter for NatsAdapter {
     #[cfg(feature = "cluster")]
     fn open_log(
         spec: &ComponentSpec<Self>,
-        log: &weida_bridge::store::LogSpec,
+        log: &weida_bridge::cluster::LogSpec,
     ) -> Option<weida_bridge::adapter::OpenedLog> {
         Some(broker(spec).map(|broker| Arc::new(crate::cluster::ClusterLog::new(broker, log)) as _))
     }

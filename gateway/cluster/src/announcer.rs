@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
-use weida_bridge::store::ReplicatedLog;
+use weida_bridge::cluster::ReplicatedLog;
 
 use crate::members_log::{Cursor, Phase, check_shard_count, last_shard_count};
 use crate::roster::SharedRoster;

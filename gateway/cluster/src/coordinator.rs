@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info, warn};
 use weida_bridge::BoxFuture;
-use weida_bridge::store::ReplicatedLog;
+use weida_bridge::cluster::ReplicatedLog;
 
 use crate::announcer::announce;
 use crate::members_log::{Announcement, Phase, Role};

@@ -53,7 +53,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use weida_bridge::store::{Batch, KeyRange, LogError, ReplicatedLog};
+use weida_bridge::cluster::{LogError, ReplicatedLog};
+use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{Store, StoreError};
 
 pub use self::coordinator::{Coordinator, CoordinatorError};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::debug;
-use weida_bridge::store::{LogError, ReplicatedLog};
+use weida_bridge::cluster::{LogError, ReplicatedLog};
 
 use crate::record::{Kind, Record};
 use crate::{ClusterError, PAUSE, Profile, SHARDS_SETTING};

@@ -10,7 +10,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::store::{Batch, LogError};
+use weida_bridge::cluster::LogError;
+use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
 
 use crate::compaction::{Compaction, Pass};

@@ -9,7 +9,8 @@
 //! Every version must keep `sequence` in the same place.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use weida_bridge::store::{Batch, MAX_RECORD_BYTES, Write};
+use weida_bridge::cluster::MAX_RECORD_BYTES;
+use weida_bridge::store::{Batch, Write};
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 26;

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
-use weida_bridge::store::ReplicatedLog;
+use weida_bridge::cluster::ReplicatedLog;
 use weida_bridge::{BoxFuture, Store};
 
 use crate::members_log::{Role, ShardReport};

@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
-use weida_bridge::store::{KeyRange, LogError, ReplicatedLog};
+use weida_bridge::cluster::{LogError, ReplicatedLog};
+use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, MemoryStore, Store};
 
 use crate::{ClusterError, Member, OpenShard, Profile, ShardStorage};

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::StoreError;
-use weida_bridge::store::{Batch, KeyRange, LogError};
+use weida_bridge::cluster::LogError;
+use weida_bridge::store::{Batch, KeyRange};
 
 use crate::owner::Tail;
 use crate::record::{Kind, Record, decode_writes};

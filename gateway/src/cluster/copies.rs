@@ -14,8 +14,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use weida_bridge::cluster::LogPart;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, LogPart, RangeSummary, StoreStats};
+use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreStats};
 use weida_bridge::{BoxFuture, Store, StoreError};
 use weida_cluster::{ClusterError, ClusterStatus, GatewayPhase, OpenShard, ShardStorage};
 

@@ -38,8 +38,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::cluster::ShardNetwork;
-use weida_bridge::store::{LogError, LogPart, ReplicatedLog};
+use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog, ShardNetwork};
 use weida_cluster::{
     ClusterError, ClusterStatus, Coordinator, CoordinatorError, Profile, SHARDS_SETTING,
 };

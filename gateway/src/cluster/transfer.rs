@@ -8,8 +8,9 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::cluster::LogPart;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::{Batch, KeyRange, LogPart};
+use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{GatewayId, Store, StoreError};
 use weida_cluster::{Member, OpenShard, Owner, Profile, ShardStorage as _, clear, set_shard_count};
 
@@ -252,7 +253,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use tokio::time::Instant;
-    use weida_bridge::store::{LogError, ReplicatedLog};
+    use weida_bridge::cluster::{LogError, ReplicatedLog};
     use weida_bridge::{BoxFuture, MemoryStore};
 
     use super::*;

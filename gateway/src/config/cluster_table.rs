@@ -9,10 +9,9 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::adapter::{AnyEnd, AnySpec, RoleKind};
-use weida_bridge::cluster::MAX_SHARDS;
+use weida_bridge::cluster::{LogPart, LogSpec, MAX_SHARDS};
 use weida_bridge::config::{Count, Diagnostics, Parsed, Section, Time};
 use weida_bridge::report;
-use weida_bridge::store::{LogPart, LogSpec};
 
 use super::RouteConfig;
 use super::names::{check_reference, names, warn_unused};

@@ -12,7 +12,6 @@ use weida_core::Filter;
 
 use crate::auth::Security;
 use crate::clients::ClientRegistry;
-use crate::cluster::ClusterContext;
 use crate::metrics::MetricsScope;
 use crate::status::BrokerStatus;
 use crate::{
@@ -74,7 +73,8 @@ pub struct Process {
     /// The store, if it is durable.
     pub store: Option<Arc<dyn Store>>,
     /// The place in the cluster, if that has several shards.
-    pub cluster: Option<ClusterContext>,
+    #[cfg(feature = "cluster")]
+    pub cluster: Option<crate::cluster::ClusterContext>,
     /// The memory pressure.
     pub pressure: Pressure,
     /// The logins, bans and revocation of all listeners.

@@ -12,15 +12,16 @@ use std::sync::Arc;
 
 use super::{
     Adapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec, EndContext,
-    EndScope, Exchange, GatewaySettings, Incident, Instance, InstanceCaps, OpenedLog,
-    PreparedReload, ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec,
-    SinkCaps, SourceCaps, Subscriptions, Task,
+    EndScope, Exchange, GatewaySettings, Incident, Instance, InstanceCaps, PreparedReload,
+    ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec, SinkCaps, SourceCaps,
+    Subscriptions, Task,
 };
 use crate::acl::{AclRule, StoredPublish};
 use crate::config::{Bind, BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
 use crate::engine::End;
-use crate::store::LogSpec;
 use crate::{BoxFuture, RouteId};
+#[cfg(feature = "cluster")]
+use {super::OpenedLog, crate::cluster::LogSpec};
 
 /// The constants of an [`Adapter`].
 #[derive(Debug, Clone, Copy)]
@@ -415,6 +416,7 @@ impl AnySpec {
 
     /// See [`Adapter::open_log`].
     #[must_use]
+    #[cfg(feature = "cluster")]
     pub fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
         self.typed.open_log(log)
     }
@@ -587,6 +589,7 @@ trait DynSpec: Any + fmt::Debug + Send + Sync {
     fn with_ends(&self, keep: &dyn Fn(&RouteId, End) -> bool) -> Arc<dyn DynSpec>;
     fn max_memory(&self) -> u64;
     fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>>;
+    #[cfg(feature = "cluster")]
     fn open_log(&self, log: &LogSpec) -> Option<OpenedLog>;
     fn build(&self, cx: ComponentContext) -> BoxFuture<'_, Built>;
 }
@@ -617,6 +620,7 @@ impl<A: Adapter> DynSpec for ComponentSpec<A> {
         Box::pin(A::probe(self))
     }
 
+    #[cfg(feature = "cluster")]
     fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
         A::open_log(self, log)
     }

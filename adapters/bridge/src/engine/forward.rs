@@ -46,6 +46,15 @@ pub enum ForwardedItem {
 #[derive(Debug)]
 pub struct ForwardHandle(Engine);
 
+impl Engine {
+    /// Returns the number of messages that a closed forwarding engine has lost, or may have lost.
+    /// The route on shard 0 has not counted them.
+    #[must_use]
+    pub fn lost_unforwarded(&self) -> u64 {
+        self.lock().core.lost_unforwarded()
+    }
+}
+
 impl ForwardHandle {
     /// Creates the handle, which starts disconnected. An engine must have only one.
     #[must_use]

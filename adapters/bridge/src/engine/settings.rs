@@ -71,7 +71,7 @@ pub struct RouteSettings {
     pub streaming: Option<(usize, usize)>,
     /// Whether every outcome is reported to the source without a retry, for tests of adapters.
     pub pass_through: bool,
-    /// Whether the route runs on another shard, to which a [`ForwardHandle`](super::ForwardHandle)
+    /// Whether the route runs on another shard, to which a `ForwardHandle`
     /// passes the messages. This never changes for an engine, which then has no store or filter.
     pub forwards: bool,
 }

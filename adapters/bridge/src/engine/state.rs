@@ -18,6 +18,7 @@ mod admit;
 mod complete;
 mod dispatch;
 mod evidence;
+#[cfg(feature = "cluster")]
 mod forward;
 mod isolate;
 mod keys;
@@ -49,7 +50,7 @@ use super::dedup::{DedupCache, DedupId};
 use super::rate::RateLimiter;
 use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
-use super::{ConnectionState, ForwardedItem, Span};
+use super::{ConnectionState, Span};
 use crate::engine::ack::{Ack, AckTag};
 use crate::envelope::Envelope;
 use crate::metrics::LatencyCounts;
@@ -114,7 +115,8 @@ pub(crate) struct RouteCore {
     open_requests: usize,
     request_bytes: usize,
     /// The items other than messages that a forwarding engine has yet to send.
-    notices: Vec<ForwardedItem>,
+    #[cfg(feature = "cluster")]
+    notices: Vec<super::ForwardedItem>,
 
     /// The entries in [`State::DeadLettering`], by sequence number.
     dead_letters: BTreeMap<u64, PendingDeadLetter>,
@@ -268,6 +270,7 @@ struct Entry {
     /// In a forwarding engine, the outcome that the source's adapter has decided.
     verdict: Option<Box<(Outcome, Reason)>>,
     /// In a forwarding engine, whether the message comes from a replay source.
+    #[cfg(feature = "cluster")]
     is_replay: bool,
 }
 
@@ -350,6 +353,7 @@ impl RouteCore {
             after_poison: false,
             open_requests: 0,
             request_bytes: 0,
+            #[cfg(feature = "cluster")]
             notices: Vec::new(),
             dead_letters: BTreeMap::new(),
             dead_letters_retry_at: None,
@@ -597,6 +601,7 @@ impl RouteCore {
             deadline,
             span: message.span,
             verdict: None,
+            #[cfg(feature = "cluster")]
             is_replay: false,
         })
     }

@@ -42,6 +42,7 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources[id].options = options;
+        #[cfg(feature = "cluster")]
         if self.settings.forwards {
             self.forward_options(id);
         }
@@ -117,6 +118,7 @@ impl RouteCore {
         self.last_input = Some(now);
         self.counters.receive_many(messages, bytes);
         self.counters.finish_many(messages, bytes, outcome);
+        #[cfg(feature = "cluster")]
         if self.settings.forwards {
             self.forward_count(messages, bytes, outcome);
         }
@@ -297,6 +299,7 @@ impl RouteCore {
         if self.spool_locks > 0 {
             return Admission::Wait;
         }
+        #[cfg(feature = "cluster")]
         if self.settings.forwards {
             return self.forward_admission(options, message.size + ENTRY_OVERHEAD, now);
         }
@@ -369,6 +372,7 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
+        #[cfg(feature = "cluster")]
         if self.settings.forwards {
             return self.admit_forwarded(id, message, admission, now);
         }

@@ -695,6 +695,7 @@ impl RouteCore {
             }
         }
         if self.settings.forwards {
+            #[cfg(feature = "cluster")]
             if !(action == AckAction::Requeue && envelope.redeliverable) {
                 if outcome == Outcome::Unavailable {
                     outcome = Outcome::Dropped(DropCause::Shutdown);
