@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
-use weida_auth::passwd::{HashScheme, PasswordFile};
 use weida_gateway::config::{ConfigInput, Diagnostics, load};
 use weida_gateway::registry;
+use weida_login::passwd::{HashScheme, PasswordFile};
 
 const BASE: &str = r##"
 [gateway]

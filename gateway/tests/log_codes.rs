@@ -32,7 +32,7 @@ fn every_log_code_has_one_section_in_alphabetical_order() {
     let mut logged = BTreeSet::new();
     for folder in [
         "gateway/src",
-        "gateway/auth/src",
+        "gateway/login/src",
         "gateway/cluster/src",
         "adapters",
         "weida",

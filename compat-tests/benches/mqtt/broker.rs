@@ -10,8 +10,8 @@ use super::harness::Contender;
 use super::{mosquitto, rumqttd};
 
 const CONFIG: &str = include_str!("gateway.toml");
-const KEYS: &str = include_str!("../../../gateway/auth/tests/logins/fixtures/keys.pem");
-const TOKENS: &str = include_str!("../../../gateway/auth/tests/logins/fixtures/tokens.txt");
+const KEYS: &str = include_str!("../../../gateway/login/tests/logins/fixtures/keys.pem");
+const TOKENS: &str = include_str!("../../../gateway/login/tests/logins/fixtures/tokens.txt");
 
 /// A running broker, stopped on drop.
 pub(crate) struct Broker {

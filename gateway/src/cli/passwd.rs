@@ -4,7 +4,7 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use weida_auth::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
+use weida_login::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 use zeroize::Zeroizing;
 
 use super::{GlobalArgs, OK, config_input, terminal};

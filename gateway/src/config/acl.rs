@@ -2,12 +2,12 @@
 
 mod overlap;
 
-use weida_auth::CredentialConfig;
 use weida_bridge::acl::{AclRule, fill_variables};
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
 use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Diagnostics, Section, legacy};
 use weida_bridge::report;
+use weida_login::CredentialConfig;
 
 use super::names::{check_reference, names};
 

@@ -28,10 +28,10 @@ mod tokens;
 
 use std::sync::Arc;
 
-use weida_auth::CredentialConfig;
 use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
+use weida_login::CredentialConfig;
 
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]

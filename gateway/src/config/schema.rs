@@ -1,11 +1,11 @@
 //! Builds the schemas of all configuration tables, and the JSON Schema of the whole file.
 
 use serde_json::{Value, json};
-use weida_auth::CredentialConfig;
 use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{AnyAdapter, RoleKind};
 use weida_bridge::config::schema::{self, KnownKey, ordered};
 use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
+use weida_login::CredentialConfig;
 
 use super::admin::AdminTable;
 #[cfg(feature = "cluster")]

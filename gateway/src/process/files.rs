@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use weida_auth::CredentialConfig;
 use weida_bridge::config::TrustEntry;
 use weida_bridge::config::files::open_regular;
+use weida_login::CredentialConfig;
 
 use crate::config::Config;
 

@@ -31,9 +31,9 @@ use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tracing::{Span, error_span};
-use weida_auth::Credentials;
 use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
+use weida_login::Credentials;
 
 use self::component::{RunningComponent, TaskLifetime};
 pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};

@@ -9,7 +9,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use weida_auth::PreparedCredentials;
 use weida_bridge::RouteId;
 use weida_bridge::adapter::{
     AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
@@ -17,6 +16,7 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
+use weida_login::PreparedCredentials;
 
 use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
 use super::sockets::{ListenerSockets, check_unix_paths};

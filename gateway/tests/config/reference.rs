@@ -98,7 +98,7 @@ fn page_explains_exactly_the_codes_in_use() {
         text.len() == 4 && text.starts_with(['E', 'W']) && text[1..].parse::<u16>().is_ok()
     };
     let mut literals = BTreeSet::new();
-    for folder in ["gateway/src", "gateway/auth/src"] {
+    for folder in ["gateway/src", "gateway/login/src"] {
         collect_literals(&repository_path(folder), &mut literals);
     }
     for adapter in std::fs::read_dir(repository_path("adapters"))

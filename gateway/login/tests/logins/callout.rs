@@ -1,10 +1,10 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weida_auth::{CalloutConfig, CredentialConfig};
 use weida_bridge::auth::LoginError;
 use weida_bridge::config::AuthMethod::{Http, Password};
 use weida_bridge::config::{Secret, Time};
+use weida_login::{CalloutConfig, CredentialConfig};
 use weida_testkit::eventually;
 
 use crate::server::Server;

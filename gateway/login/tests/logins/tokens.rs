@@ -8,10 +8,10 @@ use data_encoding::BASE64URL_NOPAD as BASE64;
 use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
-use weida_auth::{CredentialConfig, JwtConfig};
 use weida_bridge::auth::{ClientInfo, LoginError};
 use weida_bridge::config::AuthMethod::{Jwt, Password};
 use weida_bridge::config::Secret;
+use weida_login::{CredentialConfig, JwtConfig};
 use weida_testkit::eventually;
 
 use crate::server::Server;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use tokio::task::JoinSet;
-use weida_auth::{CredentialConfig, Credentials};
 use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError, Security};
 use weida_bridge::config::{AuthMethod, FilePath};
+use weida_login::{CredentialConfig, Credentials};
 
 /// The logins of a gateway with one listener.
 struct Gateway {
@@ -89,6 +89,6 @@ proptest! {
         for (index, byte) in edits {
             *index.get_mut(&mut data) = byte;
         }
-        weida_auth::fuzzing::credentials(&data);
+        weida_login::fuzzing::credentials(&data);
     }
 }

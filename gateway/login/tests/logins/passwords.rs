@@ -1,7 +1,7 @@
-use weida_auth::CredentialConfig;
-use weida_auth::passwd::{HashScheme, PasswordFile};
 use weida_bridge::auth::LoginError;
 use weida_bridge::config::AuthMethod::Password;
+use weida_login::CredentialConfig;
+use weida_login::passwd::{HashScheme, PasswordFile};
 
 use crate::{Gateway, write};
 
