@@ -7,6 +7,7 @@ mod tenants;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "cluster")]
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -18,6 +19,7 @@ use weida_bridge::adapter::ComponentError;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::Mesh;
 use crate::broker::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
 use crate::broker::router::StoredQueues;
@@ -186,10 +188,10 @@ impl ServerTask {
         // This needs the password files, which are not active yet when the store is loaded.
         reauthorize_retained(&server.current_contexts());
         let stop = stop.child_token();
-        let mut mesh = server.start_mesh(unclaimed, &stop);
-        if let Some(mesh) = &mesh {
-            mesh.wait_for_filters().await;
-        }
+        #[cfg(feature = "cluster")]
+        let mut mesh = server.start_mesh(unclaimed, &stop).await;
+        #[cfg(not(feature = "cluster"))]
+        unclaimed.delete(&**sessions.journal());
         // Process overdue expiries and wills before any client connects.
         sessions.process_overdue_deadlines();
         let mut listener_tasks = JoinSet::new();
@@ -203,7 +205,7 @@ impl ServerTask {
         let resend_server = Arc::clone(&server);
         let mut resenders = RetainedResenders::new(move || resend_server.current_contexts());
         let mut update_resenders = |tasks: &mut JoinSet<()>| {
-            if server.resends_retained() {
+            if server.resends_retained {
                 resenders.update(tasks, &stop);
             }
         };
@@ -216,6 +218,10 @@ impl ServerTask {
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
         while !(stopping && listener_tasks.is_empty()) {
+            #[cfg(feature = "cluster")]
+            let mesh_panic = OptionFuture::from(mesh.as_mut().map(Mesh::wait_for_panic));
+            #[cfg(not(feature = "cluster"))]
+            let mesh_panic = std::future::ready(None::<tokio::task::JoinError>);
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !stopping => {
@@ -262,7 +268,7 @@ impl ServerTask {
                         }
                     });
                 }
-                Some(error) = OptionFuture::from(mesh.as_mut().map(Mesh::wait_for_panic)) => {
+                Some(error) = mesh_panic => {
                     error!(%error, "mesh task panicked");
                     stop.cancel();
                     result = Err(RunError::Panicked);
@@ -278,6 +284,7 @@ impl ServerTask {
             }
         }
         sessions.end_all();
+        #[cfg(feature = "cluster")]
         if let Some(mesh) = mesh {
             mesh.close().await;
         }

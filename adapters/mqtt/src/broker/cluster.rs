@@ -1,10 +1,15 @@
 //! Spreads the sessions of a broker over the shards of a cluster. See
 //! `docs/decisions/0062-shards.md`.
 //!
+//! The rest of the crate calls this module only in places marked `#[cfg(feature = "cluster")]`, and
+//! through the items that `broker/standalone.rs` replaces.
+//!
 //! | Module | Contents |
 //! | --- | --- |
 //! | `relay`, `handshake` | Pass each client from a front end to its shard |
 //! | `remote` | The subscribers on other shards, and the queues to them |
+//! | `router` | The part of a publish that concerns other shards |
+//! | `retained` | Orders the changes of retained messages across shards |
 //! | `mesh` | The tasks that exchange messages and filters with other shards |
 //! | `forwarded` | A connection's publishes that wait for other shards |
 //! | `balance` | Moves the messages of shared subscriptions between shards |
@@ -15,13 +20,88 @@ mod handshake;
 mod mesh;
 mod relay;
 mod remote;
+mod retained;
+mod router;
 
-pub(crate) use self::forwarded::ForwardedPublishes;
-pub(super) use self::handshake::{announce_login, relay_connection, serve_channel};
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use weida_bridge::ComponentContext;
+use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
+
+pub(crate) use self::forwarded::{ForwardedPublishes, first_reply};
+pub(super) use self::handshake::{RelayHandshake, announce_login, relay_connection, serve_channel};
 pub(crate) use self::mesh::Mesh;
-pub(super) use self::relay::protocol::RelayedClient;
-pub(crate) use self::relay::{ListenerRole, MAX_HANDSHAKES, ShardEnd};
-pub(crate) use self::remote::{
-    Audience, Exchange, ExchangeId, ForwardResult, Forwarded, Peers, RemoteGroup,
-};
-use self::remote::{FilterChange, Forward, ForwardMode, ShareLoad};
+pub(crate) use self::relay::{ListenerRole, ShardEnd};
+use self::remote::{Audience, FilterChange, Forward, ForwardMode, ShareLoad};
+pub(crate) use self::remote::{Exchange, ForwardResult, Forwarded, Peers, RemoteGroup};
+pub(super) use self::retained::RetainedVersions;
+pub(crate) use self::router::{ForwardOptions, Scope};
+use super::GroupHandle;
+use super::router::{Router, StoredQueues};
+use super::session::Journal;
+use crate::config::ShareStrategy;
+
+/// Returns the component's shard. A front end has none.
+fn shard(cx: &ComponentContext) -> Option<Shard> {
+    cx.process.cluster.as_ref()?.shard
+}
+
+/// Returns whether the component is one of the shards of a cluster.
+pub(crate) fn is_shard(cx: &ComponentContext) -> bool {
+    shard(cx).is_some()
+}
+
+/// Returns whether the component does the work that only one shard of a cluster may do.
+pub(crate) fn is_primary(cx: &ComponentContext) -> bool {
+    shard(cx).is_none_or(|shard| shard.index == PRIMARY_SHARD)
+}
+
+/// The shard that a server runs, and its view of the others.
+#[derive(Debug)]
+pub(crate) struct LocalShard {
+    shard: Shard,
+    network: Arc<ShardNetwork>,
+    peers: Arc<Peers>,
+}
+
+impl LocalShard {
+    /// Returns `None` unless the component is a shard.
+    pub(crate) fn new(cx: &ComponentContext) -> Option<Self> {
+        let cluster = cx.process.cluster.as_ref()?;
+        let (shard, network) = (cluster.shard?, Arc::clone(&cluster.network));
+        let peers = Arc::new(Peers::new(shard.index, network.shards()));
+        Some(Self {
+            shard,
+            network,
+            peers,
+        })
+    }
+
+    /// Extends the router of the listener group `name` to the other shards.
+    pub(crate) fn join(&self, router: Router, name: &Arc<str>, strategy: ShareStrategy) -> Router {
+        router.with_remote(RemoteGroup::new(&self.peers, name, strategy))
+    }
+
+    /// Connects to the other shards, which may have members for the `unclaimed` queues, and waits
+    /// briefly for their filters. `stop` is the token that closes this shard's connections.
+    pub(crate) async fn start_mesh(
+        &self,
+        journal: &Arc<dyn Journal>,
+        unclaimed: StoredQueues,
+        groups: impl Fn() -> Vec<(Arc<str>, GroupHandle)> + Send + Sync + 'static,
+        stop: &CancellationToken,
+    ) -> Mesh {
+        self.peers.stop.get_or_init(|| stop.clone());
+        let mesh = Mesh::start(
+            self.shard,
+            &self.network,
+            &self.peers,
+            journal,
+            unclaimed,
+            groups,
+        );
+        mesh.wait_for_filters().await;
+        mesh
+    }
+}

@@ -81,6 +81,7 @@ impl PendingReplies {
     }
 
     /// Returns the address of a request that another shard of the cluster has forwarded.
+    #[cfg(feature = "cluster")]
     pub(crate) fn address_of(&self, request: &MessageProperties) -> Option<ReplyAddress> {
         let topic = request.response_topic.clone()?;
         Some(ReplyAddress {

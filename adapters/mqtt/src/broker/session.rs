@@ -36,7 +36,7 @@ pub(crate) use budget::{
 };
 pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
 pub(crate) use copy::{InFlightCopy, MessageCopy};
-pub(crate) use inbound_qos2::{InboundQos2, Qos2Identity, Qos2State, StoredPacketId};
+pub(crate) use inbound_qos2::{ExchangeId, InboundQos2, Qos2Identity, Qos2State, StoredPacketId};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
     RetainedChange, SessionRecord, StoreHealth,

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Router, Scope};
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{ForwardOptions, Scope};
+use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
 use crate::codec::{Publish, TopicName};
 use crate::metrics::ListenerMetrics;
 
@@ -79,7 +81,11 @@ impl SysTopics {
         let _: Result<_, RetainedQuotaExceeded> = self.router.retained().set(&message, now);
         // In a cluster, each shard has its own values.
         let context = PublishContext {
-            scope: Scope::Local,
+            #[cfg(feature = "cluster")]
+            forward: ForwardOptions {
+                scope: Scope::Local,
+                ..ForwardOptions::default()
+            },
             ..PublishContext::default()
         };
         self.router.publish(topic.as_bytes(), context, || message);

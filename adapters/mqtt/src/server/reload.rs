@@ -131,6 +131,7 @@ impl PreparedConfig {
         drop(listeners);
         for removed in &previous {
             removed.closing.cancel();
+            #[cfg(feature = "cluster")]
             removed.state.current().role.close_relays();
             server
                 .sessions

@@ -10,22 +10,24 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::auth::Admission;
-use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_bridge::metrics::label;
 use weida_bridge::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
 use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
 use super::tenants::Tenants;
-use crate::broker::GroupHandle;
-use crate::broker::cluster::{ListenerRole, Mesh, Peers, RemoteGroup};
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{LocalShard, Mesh};
 use crate::broker::io::{
     self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
 };
 use crate::broker::replies::PendingReplies;
-use crate::broker::router::{RetainedMessages, Router, ShareSettings, StoredQueues};
+#[cfg(feature = "cluster")]
+use crate::broker::router::StoredQueues;
+use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
 use crate::broker::sys::SysTopics;
+use crate::broker::{GroupHandle, ListenerRole, is_primary, is_shard};
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
@@ -45,8 +47,13 @@ pub(super) struct ServerState {
     pub(super) tenants: Tenants,
     /// Whether there is a store.
     durable: bool,
-    /// Set if this is one of the shards of a cluster.
-    cluster: Option<(Shard, Arc<ShardNetwork>, Arc<Peers>)>,
+    /// Whether this server answers the routes' requests for retained messages. All shards of a
+    /// cluster have the same ones, so only one does.
+    pub(super) resends_retained: bool,
+    /// Whether this is one of the shards of a cluster.
+    is_shard: bool,
+    #[cfg(feature = "cluster")]
+    shard: Option<LocalShard>,
     groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
     /// The active listeners, in configuration order.
     listeners: Mutex<Vec<ListenerHandle>>,
@@ -121,11 +128,10 @@ impl ServerState {
             sessions: Arc::new(sessions),
             tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
-            cluster: cx.process.cluster.as_ref().and_then(|cluster| {
-                let (shard, network) = (cluster.shard?, Arc::clone(&cluster.network));
-                let peers = Peers::new(shard.index, network.shards());
-                Some((shard, network, Arc::new(peers)))
-            }),
+            resends_retained: is_primary(cx),
+            is_shard: is_shard(cx),
+            #[cfg(feature = "cluster")]
+            shard: LocalShard::new(cx),
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
@@ -147,37 +153,24 @@ impl ServerState {
 
     /// Connects to the other shards, if this is one of a cluster. They may have members for the
     /// `unclaimed` queues, which are deleted otherwise.
-    pub(super) fn start_mesh(
+    #[cfg(feature = "cluster")]
+    pub(super) async fn start_mesh(
         self: &Arc<Self>,
         unclaimed: StoredQueues,
         stop: &CancellationToken,
     ) -> Option<Mesh> {
-        let Some((shard, network, peers)) = &self.cluster else {
+        let Some(shard) = &self.shard else {
             unclaimed.delete(&**self.sessions.journal());
             return None;
         };
-        peers.stop.get_or_init(|| stop.clone());
         let server = Arc::clone(self);
         let groups = move || {
             let describe =
                 |group: &ListenerGroup| (Arc::clone(&group.name), server.destination(group));
             server.groups().values().map(describe).collect()
         };
-        Some(Mesh::start(
-            *shard,
-            network,
-            peers,
-            self.sessions.journal(),
-            unclaimed,
-            groups,
-        ))
-    }
-
-    /// Returns whether this server answers the routes' requests for retained messages. All shards
-    /// have the same ones, so only one does.
-    pub(super) fn resends_retained(&self) -> bool {
-        let cluster = self.cluster.as_ref();
-        cluster.is_none_or(|(shard, ..)| shard.index == PRIMARY_SHARD)
+        let journal = self.sessions.journal();
+        Some(shard.start_mesh(journal, unclaimed, groups, stop).await)
     }
 
     fn destination(&self, group: &ListenerGroup) -> GroupHandle {
@@ -297,7 +290,7 @@ impl ServerState {
                 can_deliver: !listener.options.mqtt.routes_only
                     || config.egress.iter().any(same_group)
                     // A route on another shard may deliver here.
-                    || self.cluster.is_some(),
+                    || self.is_shard,
                 limits: config.limits.clone(),
                 config: listener.clone(),
                 state: Weak::new(),
@@ -346,13 +339,14 @@ impl ServerState {
                     budget: Arc::clone(budget),
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
-                    is_sharded: self.cluster.is_some(),
+                    is_sharded: self.is_shard,
                 };
-                let mut router = Router::new(retained, shares);
-                if let Some((.., peers)) = &self.cluster {
-                    let strategy = listener.options.mqtt.share_strategy;
-                    router = router.with_remote(RemoteGroup::new(peers, &name, strategy));
-                }
+                let router = Router::new(retained, shares);
+                #[cfg(feature = "cluster")]
+                let router = match &self.shard {
+                    Some(shard) => shard.join(router, &name, listener.options.mqtt.share_strategy),
+                    None => router,
+                };
                 ListenerGroup {
                     name,
                     router: Arc::new(router),

@@ -2,7 +2,9 @@
 //!
 //! Most of them also run in a cluster, with the subscribers on other shards than the route.
 
+#[cfg(feature = "cluster")]
 use std::cell::RefCell;
+#[cfg(feature = "cluster")]
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,9 +17,11 @@ use weida_mqtt::codec::{Ack, ClientId, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
 use weida_mqtt::metrics::ListenerMetrics;
 
+#[cfg(feature = "cluster")]
+use crate::common::TestCluster;
 use crate::common::{
-    Client, ConnectOptions, TestCluster, TestServer, advance_clock, config, egress, envelope,
-    eventually, persistent_config, persistent_options,
+    Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
+    persistent_config, persistent_options,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
@@ -29,13 +33,30 @@ type Shards = usize;
 
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
+    #[cfg(feature = "cluster")]
     cluster: Option<TestCluster>,
     single: Option<TestServer>,
     /// The client IDs, in the order of their first use.
+    #[cfg(feature = "cluster")]
     clients: RefCell<Vec<ClientId>>,
     route_table: MemoryRouteTable,
     source: SourceHandle,
     acknowledged: usize,
+}
+
+/// Starts a cluster in which only shard 0 has the routes.
+#[cfg(feature = "cluster")]
+async fn start_cluster(shards: Shards, config: &Config, routes: &MemoryRouteTable) -> TestCluster {
+    let without_routes = Config {
+        egress: Vec::new(),
+        ..config.clone()
+    };
+    let mut cluster = TestCluster::without_owners(without_routes, shards).await;
+    cluster.start_shard_with(0, config, routes.clone()).await;
+    for shard in 1..shards {
+        cluster.start_shard(shard).await;
+    }
+    cluster
 }
 
 impl RouteFixture {
@@ -53,25 +74,20 @@ impl RouteFixture {
         let route_table = MemoryRouteTable::new();
         route_table.add_route("out", settings);
         let source = route_table.source(&"out".into()).unwrap();
-        let (mut cluster, mut single) = (None, None);
-        if shards == 1 {
-            single = Some(TestServer::start(config, route_table.clone()).await);
-        } else {
-            let without_routes = Config {
-                egress: Vec::new(),
-                ..config.clone()
-            };
-            let cluster = cluster.insert(TestCluster::without_owners(without_routes, shards).await);
-            cluster
-                .start_shard_with(0, &config, route_table.clone())
-                .await;
-            for shard in 1..shards {
-                cluster.start_shard(shard).await;
-            }
-        }
+        #[cfg(feature = "cluster")]
+        let cluster = match shards {
+            1 => None,
+            _ => Some(start_cluster(shards, &config, &route_table).await),
+        };
+        let single = match shards {
+            1 => Some(TestServer::start(config, route_table.clone()).await),
+            _ => None,
+        };
         Self {
+            #[cfg(feature = "cluster")]
             cluster,
             single,
+            #[cfg(feature = "cluster")]
             clients: RefCell::default(),
             route_table,
             source,
@@ -109,27 +125,31 @@ impl RouteFixture {
         assert_eq!(self.acknowledged, count);
     }
 
-    async fn connect(&self, mut options: ConnectOptions) -> Client {
-        let Some(cluster) = &self.cluster else {
-            return Client::connect(self.single.as_ref().unwrap().addr, options).await;
-        };
-        let name = options.connect.client_id.clone();
-        self.clients.borrow_mut().push(name.clone());
-        let turn = self.clients.borrow().iter().position(|id| *id == name);
-        let shard = 1 + turn.unwrap() % (cluster.disks.len() - 1);
-        options.connect.client_id = ClientId::parse(&cluster.id_on(shard, name.as_str())).unwrap();
-        cluster.connect(options).await
+    async fn connect(&self, options: ConnectOptions) -> Client {
+        #[cfg(feature = "cluster")]
+        if let Some(cluster) = &self.cluster {
+            let mut options = options;
+            let name = options.connect.client_id.clone();
+            self.clients.borrow_mut().push(name.clone());
+            let turn = self.clients.borrow().iter().position(|id| *id == name);
+            let shard = 1 + turn.unwrap() % (cluster.disks.len() - 1);
+            options.connect.client_id =
+                ClientId::parse(&cluster.id_on(shard, name.as_str())).unwrap();
+            return cluster.connect(options).await;
+        }
+        Client::connect(self.single.as_ref().unwrap().addr, options).await
     }
 
     /// Adds up a metric of all shards.
     fn sum(&self, metric: impl Fn(&ListenerMetrics) -> u64) -> u64 {
-        let clusters = self.cluster.iter();
-        let shards =
-            clusters.flat_map(|cluster| (0..cluster.disks.len()).map(|n| cluster.shard(n)));
-        shards
-            .chain(&self.single)
-            .map(|server| metric(&server.metrics))
-            .sum()
+        let servers = self.single.iter();
+        #[cfg(feature = "cluster")]
+        let servers = servers.chain(
+            self.cluster
+                .iter()
+                .flat_map(|cluster| (0..cluster.disks.len()).map(|n| cluster.shard(n))),
+        );
+        servers.map(|server| metric(&server.metrics)).sum()
     }
 
     async fn subscriber(&self, options: ConnectOptions, filter: &str, qos: QoS) -> Client {
@@ -590,6 +610,7 @@ async fn long_topic_and_many_headers_reach_the_subscriber(shards: Shards) {
     assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
 }
 
+#[cfg(feature = "cluster")]
 #[tokio::test]
 async fn full_queue_on_a_shard_does_not_cost_a_shared_subscription_there_its_messages() {
     let mut route = RouteFixture::start(3, 64).await;
@@ -626,7 +647,9 @@ async fn message_too_large_for_its_only_subscriber_is_rejected() {
 macro_rules! tests {
     ($($name:ident,)*) => {
         tests!(single, 1, $($name,)*);
+        #[cfg(feature = "cluster")]
         tests!(other_shard, 2, $($name,)*);
+        #[cfg(feature = "cluster")]
         tests!(several_shards, 3, $($name,)*);
     };
     ($module:ident, $shards:literal, $($name:ident,)*) => {

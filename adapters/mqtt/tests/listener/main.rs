@@ -8,6 +8,7 @@ mod access;
 mod blocked;
 mod bridges;
 mod bursts;
+#[cfg(feature = "cluster")]
 mod cluster;
 mod connect;
 mod crowding;
@@ -20,6 +21,7 @@ mod exchange;
 mod flow;
 mod isolation;
 mod malformed;
+#[cfg(feature = "cluster")]
 mod mesh;
 mod model;
 mod panics;

@@ -9,7 +9,9 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{AuthMethod, Config};
 use weida_mqtt::metrics::CloseCause;
 
-use crate::common::{Client, ConnectOptions, TestCluster, TestServer, allow, config};
+#[cfg(feature = "cluster")]
+use crate::common::TestCluster;
+use crate::common::{Client, ConnectOptions, TestServer, allow, config};
 
 const METHOD: &str = "SCRAM-SHA-256";
 
@@ -227,6 +229,7 @@ async fn wrong_proofs_count_towards_the_login_throttle() {
     }
 }
 
+#[cfg(feature = "cluster")]
 #[tokio::test]
 async fn scram_works_through_a_front_end() {
     let cluster = TestCluster::start(scram_config(), 2).await;

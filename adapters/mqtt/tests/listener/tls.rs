@@ -18,9 +18,10 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry, WebSocket};
 use weida_mqtt::metrics::Operation;
 
+#[cfg(feature = "cluster")]
+use crate::common::TestCluster;
 use crate::common::{
-    Client, ConnectOptions, Disk, TestCluster, TestServer, allow, config, eventually,
-    persistent_options,
+    Client, ConnectOptions, Disk, TestServer, allow, config, eventually, persistent_options,
 };
 
 struct Pki {
@@ -432,6 +433,7 @@ async fn renewed_certificate_keeps_its_session_across_a_restart() {
     }
 }
 
+#[cfg(feature = "cluster")]
 #[tokio::test]
 async fn relayed_client_loses_its_connection_and_will_when_either_gateway_drops_its_ca() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());

@@ -14,8 +14,10 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
 
+#[cfg(feature = "cluster")]
+use crate::common::TestCluster;
 use crate::common::client::message;
-use crate::common::{ConnectOptions, TestCluster, TestServer, config, eventually, password_config};
+use crate::common::{ConnectOptions, TestServer, config, eventually, password_config};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;
@@ -448,6 +450,7 @@ async fn cross_origin_upgrade_is_forbidden() {
     eventually("the refusal is counted", || refused() == 1).await;
 }
 
+#[cfg(feature = "cluster")]
 #[tokio::test]
 async fn websocket_works_through_a_front_end() {
     let cluster = TestCluster::start(with_websocket(config()), 2).await;

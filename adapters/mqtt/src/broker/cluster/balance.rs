@@ -7,12 +7,57 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::broker::cluster::{ForwardResult, ShareLoad};
-use crate::broker::router::{CLAIM_TIMEOUT, Message, ShareGroup, ShareState};
+use crate::broker::router::{Message, ShareGroup, ShareState, SharedSubscriptions, StoredQueues};
 use crate::broker::session::MessageCopy;
+use crate::broker::store::keys::StoredKey;
+use crate::codec::TopicFilter;
 use crate::config::ShareStrategy;
 
+/// How long a queue in a cluster waits for members that were disconnected because a shard moved.
+pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a message may wait before its queue counts as a backlog.
 const MAX_DELAY: Duration = Duration::from_secs(1);
+
+impl SharedSubscriptions {
+    /// Takes the queue of `filter` from `queues`, even if the group has no members on this shard.
+    pub(super) fn adopt(&self, filter: &TopicFilter, queues: &mut StoredQueues) {
+        let key = StoredKey::shared(&self.settings.group, filter.as_bytes());
+        if let Some(queue) = queues.0.remove(&key) {
+            let mut groups = self.groups.lock();
+            let group = groups.entry(filter.as_bytes().into());
+            group
+                .or_insert_with(|| Arc::new(ShareGroup::new(filter, &self.settings)))
+                .adopt(queue);
+        }
+    }
+
+    /// Takes the queues of the groups that have got members since the start.
+    pub(super) fn adopt_for_members(&self, queues: &mut StoredQueues) {
+        let groups = self.groups.lock();
+        for group in groups.values() {
+            if let Some(queue) = queues.0.remove(&group.store_key()) {
+                group.adopt(queue);
+            }
+        }
+    }
+
+    /// Drops the groups without members that have no messages left, or that have had no members on
+    /// other shards either for [`CLAIM_TIMEOUT`]. Returns the others.
+    pub(super) fn sweep(
+        &self,
+        has_remote_members: impl Fn(&[u8]) -> bool,
+        now: Instant,
+    ) -> Vec<Arc<ShareGroup>> {
+        let mut groups = self.groups.lock();
+        groups.retain(|filter, group| {
+            // Each of the group's messages has a reference to it.
+            let has_messages = Arc::strong_count(group) > 1;
+            let is_claimable = group.is_claimable(has_remote_members(filter), now);
+            (has_messages && is_claimable) || !group.discard_if_abandoned()
+        });
+        groups.values().cloned().collect()
+    }
+}
 
 impl ShareGroup {
     /// Returns the result of the last [`measure`](Self::measure).

@@ -6,6 +6,8 @@ use std::task::{Context, Poll};
 
 use crate::broker::cluster::{ForwardResult, Forwarded};
 use crate::broker::io::PublishVerdict;
+use crate::broker::replies::PendingReply;
+use crate::codec::Publish;
 
 /// The number of publishes at which the connection is no longer read. It is far below the size of a
 /// subscriber's queue, so that another shard can slow the publisher down in time.
@@ -80,6 +82,27 @@ fn verdict(result: ForwardResult) -> PublishVerdict {
         | ForwardResult::Delivered
         | ForwardResult::Stored => PublishVerdict::Accepted,
         ForwardResult::Unknown => PublishVerdict::Withheld,
+    }
+}
+
+/// Waits for a reply from this shard or another. Returns `None` if no session has the request.
+pub(crate) async fn first_reply(
+    local: Option<PendingReply>,
+    forwarded: Option<Arc<Forwarded>>,
+) -> Option<Box<Publish>> {
+    let has_local_receivers = local.is_some();
+    let local = async { Some(local?.reply().await) };
+    let remote = async {
+        match forwarded?.wait().await {
+            (_, Some(reply)) => Some(Some(reply)),
+            (ForwardResult::NoSubscriber, None) if !has_local_receivers => Some(None),
+            (_, None) => None,
+        }
+    };
+    tokio::select! {
+        Some(reply) = local => Some(reply),
+        Some(reply) = remote => reply,
+        else => std::future::pending().await,
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) struct Mesh {
 impl Mesh {
     /// Starts the tasks. The stored sessions must have been restored, or the other shards would not
     /// forward their messages.
-    pub(crate) fn start(
+    pub(super) fn start(
         shard: Shard,
         network: &Arc<ShardNetwork>,
         peers: &Arc<Peers>,
@@ -95,7 +95,7 @@ impl Mesh {
 
     /// Waits briefly for the filters of the other shards. Until they arrive, each of those shards
     /// gives a message to its own members of a shared subscription.
-    pub(crate) async fn wait_for_filters(&self) {
+    pub(super) async fn wait_for_filters(&self) {
         wait_until(FILTERS_TIMEOUT, || self.state.peers.knows_all()).await;
     }
 

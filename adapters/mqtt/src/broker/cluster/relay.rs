@@ -26,7 +26,7 @@ pub(crate) use self::shard_end::ShardEnd;
 use crate::config::Limits;
 
 /// The upper bound of `limits.max_handshakes`.
-pub(crate) const MAX_HANDSHAKES: usize = 65_536;
+const MAX_HANDSHAKES: usize = 65_536;
 /// The shortest drain of a front end. The gateway's own deadline still applies.
 const MIN_FRONT_END_DRAIN: Duration = Duration::from_secs(5);
 /// The shortest time for a shard's connections to close. An aborted one gets no DISCONNECT.
@@ -75,6 +75,14 @@ impl ListenerRole {
             Self::Standalone => configured,
             Self::FrontEnd(_) => configured.max(MIN_FRONT_END_DRAIN),
             Self::Shard(_) => configured.max(MIN_SHARD_DRAIN),
+        }
+    }
+
+    /// Returns the most connections that may be in their handshake.
+    pub(crate) fn max_handshakes(&self, limits: &Limits) -> usize {
+        match self {
+            Self::Standalone | Self::FrontEnd(_) => limits.max_handshakes.get(),
+            Self::Shard(_) => MAX_HANDSHAKES,
         }
     }
 

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::MAX_SHARDS;
 
 use self::exchange::DeliveredExchanges;
-pub(crate) use self::exchange::{Exchange, ExchangeId};
+pub(crate) use self::exchange::Exchange;
 use self::filters::RemoteFilters;
 use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
@@ -324,7 +324,7 @@ impl RemoteGroup {
         // This is read first, because a shard becomes known after its filters are in the table.
         let unknown = self.peers.unknown.load(Ordering::Acquire);
         let table = self.filters.read();
-        let mut targets = match fan_out.context.is_retained {
+        let mut targets = match fan_out.context.forward.is_retained {
             true => self.peers.others_mask(),
             false => unknown | table.shards_with_sessions(topic),
         };
@@ -346,7 +346,7 @@ impl RemoteGroup {
         let Some(message) = fan_out.message().cloned() else {
             return;
         };
-        if let Some(exchange) = fan_out.context.exchange {
+        if let Some(exchange) = fan_out.context.forward.exchange {
             exchange.add_shards(&self.peers, targets);
         }
         for shard in shards_in(targets) {
@@ -413,17 +413,20 @@ impl RemoteGroup {
                 None => ForwardMode::Client,
             },
             origin: context.origin,
-            is_retained: context.is_retained,
-            is_at_most_once: context.is_at_most_once,
-            publisher: context.publisher.cloned(),
-            order_key: context.order_key.filter(|_| !context.is_retained),
+            is_retained: context.forward.is_retained,
+            is_at_most_once: context.forward.is_at_most_once,
+            publisher: context.forward.publisher.cloned(),
+            order_key: context
+                .forward
+                .order_key
+                .filter(|_| !context.forward.is_retained),
             is_exclusive: false,
             skipped: context
                 .tracker
                 .map(|tracker| tracker.skipped_on(shard))
                 .unwrap_or_default(),
             hops: 0,
-            exchange: context.exchange.cloned(),
+            exchange: context.forward.exchange.cloned(),
         }
     }
 }

@@ -74,6 +74,7 @@ const MAX_BACKLOG_BYTES: usize = 2 << 20;
 /// Reading pauses while this many acknowledgements are waiting for a store commit.
 const MAX_DEFERRED_ACKS: usize = 1024;
 /// Reading pauses while this many SUBACKs are waiting for other shards of a cluster.
+#[cfg(feature = "cluster")]
 const MAX_UNREGISTERED: usize = 64;
 /// Polling interval while the shared memory budget blocks this connection.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -107,6 +108,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// Acknowledgements that wait for a store commit, in sending order.
     deferred_acks: VecDeque<(JournalToken, Packet)>,
     /// SUBACKs that wait for other shards of a cluster, in sending order.
+    #[cfg(feature = "cluster")]
     unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
@@ -201,6 +203,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             pending_duplicates: Vec::new(),
             blocked_acks: VecDeque::new(),
             deferred_acks: VecDeque::new(),
+            #[cfg(feature = "cluster")]
             unregistered: Vec::new(),
             counters: LocalCounters::default(),
             wakes: WakeList::default(),
@@ -321,6 +324,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             self.outgoing.settle();
             self.acknowledge()?;
+            #[cfg(feature = "cluster")]
             self.send_registered(cx)?;
             self.send_deferred_acks(cx)?;
             if self.final_input.is_none() {
@@ -506,13 +510,16 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Returns whether reading is paused. Each condition clears, or ends in a timeout, without
     /// further input from the client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        if self.unregistered.len() >= MAX_UNREGISTERED {
+            return true;
+        }
         self.is_over_budget
             || self.write.control_bytes() > MAX_CONTROL_BYTES
             || self.handler.is_full()
             || self.handler.backlog_bytes() > MAX_BACKLOG_BYTES
             || self.acks.queue.len() >= self.max_unacknowledged()
             || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
-            || self.unregistered.len() >= MAX_UNREGISTERED
             || self.rate_limiter.paused_until().is_some()
             || self.pacing.is_paused()
             || self.client_handle.is_draining()

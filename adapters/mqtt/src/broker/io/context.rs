@@ -14,9 +14,9 @@ use weida_net::ServerTls;
 use super::handler::PublishHandlerFactory;
 use super::listener_state::ListenerState;
 use super::tenant::TenantShare;
+use crate::broker::ListenerRole;
 use crate::broker::acl::{AccessDenied, Permissions, ResponseTopics};
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
-use crate::broker::cluster::ListenerRole;
 use crate::broker::router::Router;
 use crate::broker::session::{
     ConnectionHandle, ConnectionInfo, NEVER_EXPIRES, SessionSettings, SessionTable, TableKey,

@@ -11,6 +11,7 @@ use std::task::Context;
 use tokio::time::Instant;
 
 use super::acks::{PublishRejection, PublishVerdict};
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::Forwarded;
 use crate::broker::session::ConnectionHandle;
 use crate::codec::Publish;
@@ -79,6 +80,7 @@ pub(crate) trait PublishHandler: Send + 'static {
 
     /// Waits for a publish of `bytes` bytes that went to other shards of a cluster. This later
     /// reports one result for `serial`, like a route.
+    #[cfg(feature = "cluster")]
     fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>);
 
     /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns

@@ -33,7 +33,8 @@ use super::rejection::{ConnectRejection, LoggedProperties};
 use super::stream::Stream;
 use super::write::WriteBuffer;
 use crate::broker::auth::ClientAddr;
-use crate::broker::cluster::RelayedClient;
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::RelayHandshake;
 use crate::broker::session::DisconnectRequest;
 use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
 use crate::metrics::{CloseCause, RejectionCause};
@@ -97,12 +98,8 @@ pub(crate) struct Handshake<'a, I> {
     pub(crate) tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
-    /// At a front end, counts the connection until it has sent CONNECT.
-    pub(crate) silent_permit: Option<Permit>,
-    /// At a front end, the CONNECT packet as it was received.
-    pub(crate) raw_connect: Vec<u8>,
-    /// In a shard, the front end's description of the client.
-    pub(crate) relayed: Option<RelayedClient>,
+    #[cfg(feature = "cluster")]
+    pub(crate) relay: RelayHandshake,
 }
 
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
@@ -119,9 +116,8 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             remote: None,
             tls: None,
             scram_user: None,
-            silent_permit: None,
-            raw_connect: Vec::new(),
-            relayed: None,
+            #[cfg(feature = "cluster")]
+            relay: RelayHandshake::default(),
         }
     }
 

@@ -17,7 +17,8 @@ use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
 use super::handshake::serve_connection;
 use super::listener_state::ListenerState;
-use crate::broker::cluster::{ListenerRole, MAX_HANDSHAKES, relay_connection, serve_channel};
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{ListenerRole, relay_connection, serve_channel};
 use crate::config::Bind;
 use crate::error::RunError;
 
@@ -44,6 +45,7 @@ impl BoundSocket {
         server: &ServerContext<I>,
         inherited: impl FnOnce() -> Option<InheritedSocket>,
     ) -> Result<Self, ComponentError> {
+        #[cfg(feature = "cluster")]
         if let ListenerRole::Shard(shard) = &server.role {
             return Ok(Self {
                 acceptor: Acceptor::Shard(Arc::clone(shard), shard.listen()),
@@ -126,10 +128,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             let (max, delay) = {
                 let server = state.current();
                 let max_sessions = server.config.max_sessions();
-                let max_handshakes = match server.role.has_socket() {
-                    true => server.limits.max_handshakes.get(),
-                    false => MAX_HANDSHAKES,
-                };
+                let max_handshakes = server.role.max_handshakes(&server.limits);
                 let max = max_sessions + max_handshakes + MAX_EXCESS;
                 (max, server.admission.accept_delay())
             };
@@ -163,9 +162,14 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             match accepted {
                 None => break Ok(()),
                 // A reload may have happened during the wait.
-                Some(Ok(accepted)) => {
-                    spawn(&mut connections, state.current(), accepted, &stop, drain)
-                }
+                Some(Ok(accepted)) => spawn(
+                    &mut connections,
+                    state.current(),
+                    accepted,
+                    &stop,
+                    #[cfg(feature = "cluster")]
+                    drain,
+                ),
                 Some(Err(source)) => {
                     let server = state.current();
                     let retry = AcceptRetry::after(&source);
@@ -224,25 +228,27 @@ fn spawn<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     accepted: Accepted,
     stop: &CancellationToken,
-    drain: Duration,
+    #[cfg(feature = "cluster")] drain: Duration,
 ) {
     // Behind a load balancer or a front end, the handshake records the client's address.
     let addr = match accepted {
         Accepted::Client(_, remote) if !server.is_proxy(remote) => Some(field::display(remote)),
-        Accepted::Client(..) | Accepted::Channel(..) => None,
+        _ => None,
     };
     let span = info_span!("connection", listener = %server.name, addr);
     let stop = stop.clone();
     match accepted {
         Accepted::Client(stream, remote) => {
             server.metrics.accepted.add(1);
+            #[cfg(feature = "cluster")]
             if let ListenerRole::FrontEnd(front_end) = server.role.clone() {
                 let connection = relay_connection(server, front_end, stream, remote, stop, drain);
                 connections.spawn(connection.instrument(span));
-            } else {
-                connections.spawn(serve_connection(server, stream, remote, stop).instrument(span));
+                return;
             }
+            connections.spawn(serve_connection(server, stream, remote, stop).instrument(span));
         }
+        #[cfg(feature = "cluster")]
         Accepted::Channel(shard, channel) => {
             connections.spawn(serve_channel(server, shard, channel, stop).instrument(span));
         }

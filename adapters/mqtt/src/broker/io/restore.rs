@@ -42,6 +42,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         ownerless,
         shared_queues,
         mut retained,
+        #[cfg(feature = "cluster")]
         exchanges,
     } = loaded;
     if let Some(server) = servers.first() {
@@ -119,6 +120,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
+    #[cfg(feature = "cluster")]
     if let Some(remote) = servers.first().and_then(|server| server.router.remote()) {
         remote.peers().delivered.restore(exchanges);
     }

@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
+#[cfg(feature = "cluster")]
 use weida_bridge::cluster::Channel;
 use weida_net::WebSocket;
 
@@ -21,6 +22,7 @@ pub(crate) enum Stream {
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
     /// The channel from the front end that has the client's socket.
+    #[cfg(feature = "cluster")]
     Relayed(Channel),
 }
 
@@ -52,6 +54,7 @@ impl AsyncRead for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_read(cx, buf),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_read(cx, buf),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_read(cx, buf),
+            #[cfg(feature = "cluster")]
             Self::Relayed(channel) => Pin::new(channel).poll_read(cx, buf),
         }
     }
@@ -68,6 +71,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_write(cx, bytes),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_write(cx, bytes),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_write(cx, bytes),
+            #[cfg(feature = "cluster")]
             Self::Relayed(channel) => Pin::new(channel).poll_write(cx, bytes),
         }
     }
@@ -78,6 +82,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_flush(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_flush(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_flush(cx),
+            #[cfg(feature = "cluster")]
             Self::Relayed(channel) => Pin::new(channel).poll_flush(cx),
         }
     }
@@ -88,6 +93,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_shutdown(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_shutdown(cx),
+            #[cfg(feature = "cluster")]
             Self::Relayed(channel) => Pin::new(channel).poll_shutdown(cx),
         }
     }

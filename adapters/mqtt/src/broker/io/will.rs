@@ -12,6 +12,8 @@ use weida_net::CertificateRejected;
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
 use super::listener_state::ListenerState;
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::ForwardOptions;
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
@@ -80,13 +82,17 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     if !server.mqtt().routes_only {
         let publication = PublishContext {
             origin: Some(owner.session().number()),
-            is_retained: retains,
-            publisher: retains.then_some(&login),
+            #[cfg(feature = "cluster")]
+            forward: ForwardOptions {
+                is_retained: retains,
+                publisher: retains.then_some(&login),
+                ..ForwardOptions::default()
+            },
             ..PublishContext::default()
         };
         let topic = will.topic.as_bytes();
         let delivered = server.router.publish(topic, publication, || message);
-        receivers += delivered.matched + usize::from(delivered.forwarded.is_some());
+        receivers += delivered.matched + usize::from(delivered.is_forwarded());
     }
     count_result(match receivers {
         0 => dispatched.result(),

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+#[cfg(feature = "cluster")]
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -34,16 +35,16 @@ pub(crate) use settlement::{
     DeliveryTicket, FanOutTracker, OVERDUE_AFTER, QueueOutcome, QueueOutcomes, Recipient,
     Settlement, SettlementStatus,
 };
+use shared::Dispatch;
+#[cfg(feature = "cluster")]
 pub(super) use shared::ShareState;
-pub(crate) use shared::{
-    CLAIM_TIMEOUT, Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups,
-};
-use shared::{Dispatch, SharedSubscriptions};
+pub(super) use shared::SharedSubscriptions;
+pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
-use crate::broker::auth::ClientLogin;
-use crate::broker::cluster::{Audience, Exchange, Forwarded, RemoteGroup};
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{ForwardOptions, Forwarded, RemoteGroup};
 use crate::broker::session::{
     BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
 };
@@ -76,27 +77,12 @@ pub(crate) struct Router {
     trie: ArcSwap<Trie<Subscription>>,
     /// Serializes writers of `trie`.
     write_lock: Mutex<()>,
-    shares: SharedSubscriptions,
-    retained: RetainedMessages,
+    pub(super) shares: SharedSubscriptions,
+    pub(super) retained: RetainedMessages,
     waiting_sinks: WaitingSinks,
     /// Set in a cluster with several shards.
-    remote: Option<RemoteGroup>,
-}
-
-/// The subscribers that a publish can reach.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) enum Scope<'a> {
-    /// Those on all shards.
-    #[default]
-    All,
-    /// Those on this shard.
-    Local,
-    /// Those on all shards, except the unshared subscriptions here, which have an earlier attempt.
-    Retry,
-    /// Those on this shard that another shard has selected.
-    Forwarded(&'a Audience),
-    /// Like `Forwarded`, except the unshared subscriptions, which have an earlier attempt.
-    ForwardedRetry(&'a Audience),
+    #[cfg(feature = "cluster")]
+    pub(super) remote: Option<RemoteGroup>,
 }
 
 /// The context of one call of [`Router::publish`].
@@ -115,17 +101,8 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) wakes: Option<&'a mut WakeList>,
     /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
     pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
-    pub(crate) scope: Scope<'a>,
-    /// Whether the message was retained here, so that the other shards must retain it too.
-    pub(crate) is_retained: bool,
-    /// See [`Forward::is_at_most_once`].
-    pub(crate) is_at_most_once: bool,
-    /// The client that published a retained message.
-    pub(crate) publisher: Option<&'a ClientLogin>,
-    /// See [`Forward::order_key`].
-    pub(crate) order_key: Option<u64>,
-    /// Set for a client's QoS 2 message in a cluster with several shards.
-    pub(crate) exchange: Option<&'a Arc<Exchange>>,
+    #[cfg(feature = "cluster")]
+    pub(crate) forward: ForwardOptions<'a>,
 }
 
 /// A subscriber whose queue is more than half full, although it has kept up so far.
@@ -168,9 +145,22 @@ pub(crate) struct FanOutResult {
     /// Commits when all those copies are persisted.
     pub(crate) commit: JournalToken,
     /// The result on other shards, unless a tracker reports it.
+    #[cfg(feature = "cluster")]
     pub(crate) forwarded: Option<Arc<Forwarded>>,
     /// The shared subscriptions that another shard has selected, and that have no members here.
+    #[cfg(feature = "cluster")]
     pub(crate) missed_shares: Vec<Bytes>,
+}
+
+impl FanOutResult {
+    /// Returns whether a result from other shards is to follow.
+    pub(crate) const fn is_forwarded(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        if self.forwarded.is_some() {
+            return true;
+        }
+        false
+    }
 }
 
 impl Router {
@@ -181,36 +171,14 @@ impl Router {
             shares: SharedSubscriptions::new(shares),
             retained,
             waiting_sinks: WaitingSinks::default(),
+            #[cfg(feature = "cluster")]
             remote: None,
         }
     }
 
-    /// Makes this the router of one shard of a cluster.
-    pub(crate) fn with_remote(mut self, remote: RemoteGroup) -> Self {
-        self.retained.share_with(Arc::clone(remote.peers()));
-        self.remote = Some(remote);
-        self
-    }
-
-    /// Returns the subscribers on other shards, in a cluster.
-    pub(crate) const fn remote(&self) -> Option<&RemoteGroup> {
-        self.remote.as_ref()
-    }
-
-    /// Reports the load of each shared subscription to the other shards. Returns those whose queue
-    /// should move to one of them.
-    pub(crate) fn measure_shares(&self, now: Instant) -> Vec<Arc<ShareGroup>> {
-        let Some(remote) = &self.remote else {
-            return Vec::new();
-        };
-        let mut groups = self
-            .shares
-            .sweep(|filter| remote.may_have_members(filter), now);
-        groups.retain(|group| {
-            remote.set_local_load(group.filter(), group.measure(now));
-            group.needs_relief(now)
-        });
-        groups
+    /// Returns whether this is the router of one shard of a cluster.
+    pub(crate) const fn is_sharded(&self) -> bool {
+        self.shares.settings.is_sharded
     }
 
     /// Returns the route sinks that wait for a subscriber or for queue space.
@@ -221,11 +189,13 @@ impl Router {
     /// Returns whether any subscription can match a topic that starts with `prefix`, which is
     /// empty or ends with `/`.
     pub(crate) fn has_subscribers_below(&self, prefix: &[u8]) -> bool {
-        self.trie.load().matches_below(prefix)
-            || self.shares.trie().matches_below(prefix)
-            || self
-                .remote()
-                .is_some_and(|remote| remote.has_subscribers_below(prefix))
+        #[cfg(feature = "cluster")]
+        if let Some(remote) = &self.remote
+            && remote.has_subscribers_below(prefix)
+        {
+            return true;
+        }
+        self.trie.load().matches_below(prefix) || self.shares.trie().matches_below(prefix)
     }
 
     /// Returns the retained messages.
@@ -247,6 +217,7 @@ impl Router {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
+            #[cfg(feature = "cluster")]
             if let (Some(remote), Ok(true)) = (&self.remote, joined) {
                 remote.add_local(filter.as_bytes());
             }
@@ -262,6 +233,7 @@ impl Router {
             return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
+        #[cfg(feature = "cluster")]
         if let (Some(remote), None) = (&self.remote, &old) {
             remote.add_local(filter.as_bytes());
         }
@@ -281,21 +253,20 @@ impl Router {
         for filter in filters {
             if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
-            } else if trie.remove(filter, session.number()).is_some()
-                && let Some(remote) = &self.remote
-            {
-                remote.remove_local(filter);
+            } else if trie.remove(filter, session.number()).is_some() {
+                #[cfg(feature = "cluster")]
+                self.withdraw(filter);
             }
         }
         self.trie.store(Arc::new(trie));
         for filter in shared {
-            let keeps_queue = self
-                .remote()
-                .is_some_and(|remote| remote.may_have_members(filter));
-            if self.shares.leave(filter, session, keeps_queue)
-                && let Some(remote) = &self.remote
-            {
-                remote.remove_local(filter);
+            #[cfg(feature = "cluster")]
+            let keeps_queue = self.may_have_remote_members(filter);
+            #[cfg(not(feature = "cluster"))]
+            let keeps_queue = false;
+            if self.shares.leave(filter, session, keeps_queue) {
+                #[cfg(feature = "cluster")]
+                self.withdraw(filter);
             }
         }
         self.waiting_sinks.notify();
@@ -304,15 +275,6 @@ impl Router {
     /// Moves restored messages from `queues` to their shared subscriptions.
     pub(crate) fn restore_shared_queues(&self, queues: &mut StoredQueues) {
         self.shares.restore(queues);
-    }
-
-    /// Like [`restore_shared_queues`](Self::restore_shared_queues), for the shared subscriptions
-    /// that have members on other shards, or new ones here.
-    pub(crate) fn adopt_shared_queues(&self, queues: &mut StoredQueues) {
-        self.shares.adopt_for_members(queues);
-        for filter in self.remote().iter().flat_map(|remote| remote.shares()) {
-            self.shares.adopt(&filter, queues);
-        }
     }
 
     /// Returns the shared subscriptions by their key in the store.
@@ -360,7 +322,11 @@ impl Router {
 
     /// Returns whether other shards have subscribers. Their number is unknown.
     fn has_remote_subscribers(&self) -> bool {
-        self.remote().is_some_and(RemoteGroup::has_subscribers)
+        #[cfg(feature = "cluster")]
+        if let Some(remote) = &self.remote {
+            return remote.has_subscribers();
+        }
+        false
     }
 
     /// Queues one copy for each matching session and each matching shared subscription. If one of
@@ -387,11 +353,13 @@ impl Router {
             result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
-        if let Some(remote) = &self.remote {
-            if !fan_out.distribute(topic, remote, &shares, first_table.is_some()) {
-                return fan_out.result;
-            }
-        } else if shares.len() > 0 {
+        #[cfg(feature = "cluster")]
+        if let Some(remote) = &self.remote
+            && !fan_out.distribute(topic, remote, &shares, first_table.is_some())
+        {
+            return fan_out.result;
+        }
+        if shares.len() > 0 && !self.is_sharded() {
             shares.visit(topic, |groups| {
                 groups
                     .iter()
@@ -446,45 +414,6 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         self.message.as_ref()
     }
 
-    /// Serves the shared subscriptions and the other shards of a cluster. Returns whether the
-    /// sessions on this shard get the message too.
-    fn distribute(
-        &mut self,
-        topic: &[u8],
-        remote: &RemoteGroup,
-        shares: &Trie<Arc<ShareGroup>>,
-        has_local_sessions: bool,
-    ) -> bool {
-        let mut groups = Vec::new();
-        shares.visit(topic, |matching| {
-            groups.extend(matching.iter().map(|(_, group)| group))
-        });
-        groups.sort_unstable_by_key(|group| group.filter());
-        let scope = self.context.scope;
-        match scope {
-            Scope::All | Scope::Retry => {
-                remote.forward(topic, &mut groups, has_local_sessions, self)
-            }
-            Scope::Local => {}
-            Scope::Forwarded(audience) | Scope::ForwardedRetry(audience) => {
-                groups.retain(|group| audience.includes_share(group.filter()));
-                let missed = audience.assigned_shares().filter(|filter| {
-                    let position = groups.binary_search_by_key(filter, |group| group.filter());
-                    position.is_err()
-                });
-                self.result.missed_shares.extend(missed.cloned());
-            }
-        }
-        groups
-            .into_iter()
-            .for_each(|group| self.deliver_shared(group));
-        match scope {
-            Scope::All | Scope::Local => true,
-            Scope::Retry | Scope::ForwardedRetry(_) => false,
-            Scope::Forwarded(audience) => audience.includes_sessions(),
-        }
-    }
-
     /// Records that a session received a copy.
     fn record_receiver(&mut self, number: u64) {
         if let Some(receivers) = &mut self.context.receivers {
@@ -493,7 +422,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
     }
 
     /// Offers the message to a shared subscription.
-    fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
+    pub(super) fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
         let Some(message) = self.message().cloned() else {
             return;
         };

@@ -4,7 +4,7 @@
 //! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
 //! the journal see the same order.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use super::Message;
 use crate::broker::auth::ClientLogin;
-use crate::broker::cluster::Peers;
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{Peers, RetainedVersions};
 use crate::broker::quota::Quota;
 use crate::broker::session::{Journal, JournalToken, RetainedChange};
 use crate::codec::{TopicFilter, TopicName};
@@ -26,8 +27,6 @@ const MAX_BATCH: usize = 100;
 const MAX_SCANNED: usize = 2000;
 /// Number of forwarded deletions that are remembered.
 const MAX_DELETIONS: usize = 4096;
-/// The least number of topics whose latest version a shard of a cluster remembers.
-const MIN_VERSIONS: usize = 16_384;
 
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
@@ -38,8 +37,6 @@ pub(crate) struct RetainedMessages {
     /// Name of the listener group in the journal.
     group: Arc<str>,
     journal: Arc<dyn Journal>,
-    /// The other shards of a cluster, which have the same messages.
-    peers: Option<Arc<Peers>>,
 }
 
 #[derive(Debug, Default)]
@@ -53,34 +50,10 @@ struct Index {
     expiries: BTreeSet<(Instant, TopicName)>,
     /// Hashes of the topics whose deletion a route has forwarded, oldest first.
     deletions: VecDeque<u64>,
-    /// The versions of recent changes, including deletions, by the hash of their topic. There are
-    /// two generations, newest first.
-    versions: [HashMap<u64, u64>; 2],
+    /// Set if other shards of a cluster have the same messages.
+    #[cfg(feature = "cluster")]
+    versions: Option<RetainedVersions>,
     hasher: RandomState,
-}
-
-impl Index {
-    /// Returns whether the topic has a later change than `message`. The shards may receive changes
-    /// in different orders.
-    fn is_outdated(&self, message: &Message) -> bool {
-        let hash = self.hasher.hash_one(message.topic().as_bytes());
-        let recent = self
-            .versions
-            .iter()
-            .find_map(|versions| versions.get(&hash));
-        let stored = self.messages.get(message.topic());
-        let stored = stored.map(|entry| entry.message.version());
-        recent.copied().max(stored) > Some(message.version())
-    }
-
-    fn record_version(&mut self, message: &Message) {
-        let hash = self.hasher.hash_one(message.topic().as_bytes());
-        let [newer, older] = &mut self.versions;
-        newer.insert(hash, message.version());
-        if newer.len() >= MIN_VERSIONS {
-            *older = std::mem::take(newer);
-        }
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -138,13 +111,13 @@ impl RetainedMessages {
             metrics,
             group,
             journal,
-            peers: None,
         }
     }
 
     /// Gives each change a version, so that all shards keep the same one of concurrent changes.
-    pub(super) fn share_with(&mut self, peers: Arc<Peers>) {
-        self.peers = Some(peers);
+    #[cfg(feature = "cluster")]
+    pub(crate) fn share_with(&mut self, peers: Arc<Peers>) {
+        self.index.get_mut().versions = Some(RetainedVersions::new(peers));
     }
 
     /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
@@ -178,15 +151,15 @@ impl RetainedMessages {
             message: Arc::clone(message),
             publisher,
         };
-        if let Some(peers) = &self.peers {
-            peers.observe(message.version());
-        }
-        let restored = self.replace(
-            &mut index,
-            message.topic(),
-            Some(entry),
-            self.peers.is_some(),
-        );
+        #[cfg(feature = "cluster")]
+        let is_replica = index
+            .versions
+            .as_ref()
+            .inspect(|versions| versions.observe(message))
+            .is_some();
+        #[cfg(not(feature = "cluster"))]
+        let is_replica = false;
+        let restored = self.replace(&mut index, message.topic(), Some(entry), is_replica);
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
     }
@@ -217,11 +190,13 @@ impl RetainedMessages {
         self.expire(&mut index, now);
         // Only the publisher's shard applies the quota, or the shards could keep different messages.
         let is_replica = message.version() != 0;
-        if let Some(peers) = &self.peers {
+        #[cfg(feature = "cluster")]
+        if let Some(versions) = &index.versions {
             if !is_replica {
-                message.set_version(peers.next_version());
+                versions.assign(message);
             }
-            if index.is_outdated(message) {
+            let stored = index.messages.get(message.topic());
+            if versions.is_outdated(message, stored.map(|entry| &*entry.message)) {
                 return Ok(JournalToken::COMMITTED);
             }
         }
@@ -239,8 +214,9 @@ impl RetainedMessages {
                 }
             }
         };
-        if self.peers.is_some() {
-            index.record_version(message);
+        #[cfg(feature = "cluster")]
+        if let Some(versions) = &mut index.versions {
+            versions.record(message);
         }
         Ok(self.persist(
             message.topic(),

@@ -17,6 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::SinkWaker;
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::ForwardResult;
 
 /// How long a slow subscriber may keep a message in flight.
@@ -39,6 +40,7 @@ const FULL: u64 = 1 << 61;
 const UNCONFIRMED: u64 = 1 << 62;
 
 /// The session of another shard has that shard's number plus one from this bit on.
+#[cfg(feature = "cluster")]
 const SHARD_SHIFT: u32 = 48;
 
 /// The receiver of a copy.
@@ -109,20 +111,6 @@ impl<'a> FanOutTracker<'a> {
         self.settlement = OnceCell::from(settlement);
     }
 
-    /// Gives no copy to these sessions, which have one from an earlier attempt.
-    pub(crate) fn skip(&mut self, sessions: Vec<u64>) {
-        self.skipped = sessions;
-    }
-
-    /// Returns the sessions of another shard that have a copy from an earlier attempt.
-    pub(crate) fn skipped_on(&self, shard: usize) -> Vec<u64> {
-        let (tag, skipped) = (shard as u64 + 1, self.skipped.iter());
-        let skipped = skipped.filter(|number| *number >> SHARD_SHIFT == tag);
-        skipped
-            .map(|number| number - (tag << SHARD_SHIFT))
-            .collect()
-    }
-
     pub(crate) fn skips(&self, session: u64) -> bool {
         self.skipped.contains(&session)
     }
@@ -147,16 +135,6 @@ impl<'a> FanOutTracker<'a> {
             Recipient::Session(number) => self.ticket(NonZeroU64::new(number), true, flags),
             Recipient::SharedGroup => self.ticket(None, true, flags | SHARED),
         }
-    }
-
-    /// Returns the ticket for the copies on another shard. `is_shared` is whether one of them is for
-    /// a shared subscription.
-    pub(crate) fn forwarding(&self, is_shared: bool) -> DeliveryTicket {
-        let flags = if is_shared { SHARED } else { 0 };
-        let mut ticket = self.ticket(None, true, flags | FORWARDED);
-        ticket.settlement.shards.fetch_add(1, Ordering::AcqRel);
-        (ticket.result, ticket.holds_route) = (TicketResult::Unconfirmed, true);
-        ticket
     }
 
     /// Returns a ticket that only delays the route until the copy has left its queue.
@@ -210,6 +188,7 @@ impl Settlement {
     }
 
     /// Returns the sessions whose tickets became overdue.
+    #[cfg(feature = "cluster")]
     pub(crate) fn overdue_sessions(&self) -> Vec<u64> {
         self.overdue.lock().clone()
     }
@@ -323,11 +302,8 @@ enum TicketResult {
     Sent,
     Rejected,
     Lost,
-    // The remaining results come only from other shards.
-    NoSubscriber,
-    Stored,
-    Full,
-    Unconfirmed,
+    #[cfg(feature = "cluster")]
+    Forwarded(ForwardResult),
 }
 
 impl DeliveryTicket {
@@ -345,30 +321,6 @@ impl DeliveryTicket {
     /// Reports that the copy was downgraded to QoS 0, so that no acknowledgement follows.
     pub(crate) fn sent(mut self) {
         self.result = TicketResult::Sent;
-    }
-
-    /// Reports the result of the copies on another shard.
-    pub(crate) fn forwarded(mut self, result: ForwardResult) {
-        self.result = match result {
-            ForwardResult::NoSubscriber => TicketResult::NoSubscriber,
-            ForwardResult::Rejected => TicketResult::Rejected,
-            ForwardResult::Full => TicketResult::Full,
-            ForwardResult::Lost => TicketResult::Lost,
-            ForwardResult::Sent => TicketResult::Sent,
-            ForwardResult::Delivered => TicketResult::Acked,
-            ForwardResult::Stored => TicketResult::Stored,
-            ForwardResult::Unknown => TicketResult::Unconfirmed,
-        };
-    }
-
-    /// Stops the route from waiting for another shard. A retry gives no copy to its `stalled`
-    /// sessions.
-    pub(crate) fn into_overdue_on(mut self, shard: usize, stalled: Vec<u64>) -> Option<Self> {
-        let tag = (shard as u64 + 1) << SHARD_SHIFT;
-        let stalled = stalled.into_iter().map(|session| tag + session);
-        self.settlement.overdue.lock().extend(stalled);
-        self.release_route();
-        self.into_overdue()
     }
 
     /// Reports that another shard has stored its copies, and that their subscribers are only slow.
@@ -404,10 +356,17 @@ impl Drop for DeliveryTicket {
             TicketResult::Sent => SENT,
             TicketResult::Rejected => REJECTED,
             TicketResult::Lost => LOST,
-            TicketResult::NoSubscriber => 0,
-            TicketResult::Stored => STORED | ACKED,
-            TicketResult::Full => FULL,
-            TicketResult::Unconfirmed => UNCONFIRMED,
+            #[cfg(feature = "cluster")]
+            TicketResult::Forwarded(result) => match result {
+                ForwardResult::NoSubscriber => 0,
+                ForwardResult::Rejected => REJECTED,
+                ForwardResult::Full => FULL,
+                ForwardResult::Lost => LOST,
+                ForwardResult::Sent => SENT,
+                ForwardResult::Delivered => ACKED,
+                ForwardResult::Stored => STORED | ACKED,
+                ForwardResult::Unknown => UNCONFIRMED,
+            },
         };
         let counts = if self.overdue { OPEN } else { OPEN + AWAITED };
         let Settlement { state, waker, .. } = &*self.settlement;
@@ -419,6 +378,52 @@ impl Drop for DeliveryTicket {
             self.settlement.notify(status);
         }
         self.release_route();
+    }
+}
+
+#[cfg(feature = "cluster")]
+impl FanOutTracker<'_> {
+    /// Gives no copy to these sessions, which have one from an earlier attempt.
+    pub(crate) fn skip(&mut self, sessions: Vec<u64>) {
+        self.skipped = sessions;
+    }
+
+    /// Returns the sessions of another shard that have a copy from an earlier attempt.
+    pub(crate) fn skipped_on(&self, shard: usize) -> Vec<u64> {
+        let (tag, skipped) = (shard as u64 + 1, self.skipped.iter());
+        let skipped = skipped.filter(|number| *number >> SHARD_SHIFT == tag);
+        skipped
+            .map(|number| number - (tag << SHARD_SHIFT))
+            .collect()
+    }
+
+    /// Returns the ticket for the copies on another shard. `is_shared` is whether one of them is for
+    /// a shared subscription.
+    pub(crate) fn forwarding(&self, is_shared: bool) -> DeliveryTicket {
+        let flags = if is_shared { SHARED } else { 0 };
+        let mut ticket = self.ticket(None, true, flags | FORWARDED);
+        ticket.settlement.shards.fetch_add(1, Ordering::AcqRel);
+        ticket.result = TicketResult::Forwarded(ForwardResult::Unknown);
+        ticket.holds_route = true;
+        ticket
+    }
+}
+
+#[cfg(feature = "cluster")]
+impl DeliveryTicket {
+    /// Reports the result of the copies on another shard.
+    pub(crate) fn forwarded(mut self, result: ForwardResult) {
+        self.result = TicketResult::Forwarded(result);
+    }
+
+    /// Stops the route from waiting for another shard. A retry gives no copy to its `stalled`
+    /// sessions.
+    pub(crate) fn into_overdue_on(mut self, shard: usize, stalled: Vec<u64>) -> Option<Self> {
+        let tag = (shard as u64 + 1) << SHARD_SHIFT;
+        let stalled = stalled.into_iter().map(|session| tag + session);
+        self.settlement.overdue.lock().extend(stalled);
+        self.release_route();
+        self.into_overdue()
     }
 }
 

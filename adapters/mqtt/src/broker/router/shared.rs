@@ -11,13 +11,13 @@ mod queue;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-pub(crate) use group::{Dispatch, ShareGroup, ShareState};
+#[cfg(feature = "cluster")]
+pub(crate) use group::ShareState;
+pub(crate) use group::{Dispatch, ShareGroup};
 use queue::ShareQueue;
 
 use super::trie::Trie;
@@ -27,9 +27,6 @@ use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::codec::TopicFilter;
 use crate::config::{QueueLimits, Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-
-/// How long a queue in a cluster waits for members that were disconnected because a shard moved.
-pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings common to all shared subscriptions of a listener group.
 #[derive(Debug, Clone)]
@@ -50,7 +47,7 @@ pub(crate) struct ShareSettings {
 
 /// Queues from the store that belong to no shared subscription yet, with their sequence numbers.
 #[derive(Debug, Default)]
-pub(crate) struct StoredQueues(HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
+pub(crate) struct StoredQueues(pub(in crate::broker) HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
 
 impl StoredQueues {
     /// Keeps new queues from using the sequence numbers of `queues`.
@@ -59,6 +56,7 @@ impl StoredQueues {
         Self(queues)
     }
 
+    #[cfg(feature = "cluster")]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -75,14 +73,14 @@ impl StoredQueues {
 
 /// The shared subscriptions of one listener group.
 #[derive(Debug)]
-pub(super) struct SharedSubscriptions {
+pub(in crate::broker) struct SharedSubscriptions {
     /// Groups by pattern, for publishing.
     trie: ArcSwap<Trie<Arc<ShareGroup>>>,
     /// Groups by their full `$share/...` filter, for subscribing and unsubscribing. In a cluster, a
     /// group without members stays here until its queue has moved to another shard.
-    groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
+    pub(in crate::broker) groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
     members: AtomicUsize,
-    settings: ShareSettings,
+    pub(in crate::broker) settings: ShareSettings,
 }
 
 impl SharedSubscriptions {
@@ -111,28 +109,6 @@ impl SharedSubscriptions {
         for group in groups.values() {
             if let Some(queue) = queues.0.remove(&group.store_key()) {
                 group.restore(queue);
-            }
-        }
-    }
-
-    /// Takes the queue of `filter` from `queues`, even if the group has no members on this shard.
-    pub(super) fn adopt(&self, filter: &TopicFilter, queues: &mut StoredQueues) {
-        let key = StoredKey::shared(&self.settings.group, filter.as_bytes());
-        if let Some(queue) = queues.0.remove(&key) {
-            let mut groups = self.groups.lock();
-            let group = groups.entry(filter.as_bytes().into());
-            group
-                .or_insert_with(|| Arc::new(ShareGroup::new(filter, &self.settings)))
-                .adopt(queue);
-        }
-    }
-
-    /// Takes the queues of the groups that have got members since the start.
-    pub(super) fn adopt_for_members(&self, queues: &mut StoredQueues) {
-        let groups = self.groups.lock();
-        for group in groups.values() {
-            if let Some(queue) = queues.0.remove(&group.store_key()) {
-                group.adopt(queue);
             }
         }
     }
@@ -202,23 +178,6 @@ impl SharedSubscriptions {
         drop(groups);
         session.shares().remove(&group);
         true
-    }
-
-    /// Drops the groups without members that have no messages left, or that have had no members on
-    /// other shards either for [`CLAIM_TIMEOUT`]. Returns the others.
-    pub(super) fn sweep(
-        &self,
-        has_remote_members: impl Fn(&[u8]) -> bool,
-        now: Instant,
-    ) -> Vec<Arc<ShareGroup>> {
-        let mut groups = self.groups.lock();
-        groups.retain(|filter, group| {
-            // Each of the group's messages has a reference to it.
-            let has_messages = Arc::strong_count(group) > 1;
-            let is_claimable = group.is_claimable(has_remote_members(filter), now);
-            (has_messages && is_claimable) || !group.discard_if_abandoned()
-        });
-        groups.values().cloned().collect()
     }
 }
 

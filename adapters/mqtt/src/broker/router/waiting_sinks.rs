@@ -15,11 +15,13 @@ pub(crate) struct SinkWaker {
     /// Whether the sink is listed in [`WaitingSinks::waiting`].
     waiting: AtomicBool,
     /// Whether it stands for the sinks on another shard of a cluster.
+    #[cfg(feature = "cluster")]
     is_remote: bool,
 }
 
 impl SinkWaker {
     /// Creates the waker for the sinks on another shard.
+    #[cfg(feature = "cluster")]
     pub(crate) fn remote() -> Self {
         Self {
             is_remote: true,
@@ -83,6 +85,7 @@ impl WaitingSinks {
 
     /// Reports a change on another shard. That shard tells all others itself, and passing it on
     /// would make two shards notify each other forever.
+    #[cfg(feature = "cluster")]
     pub(crate) fn notify_routes(&self) {
         self.notify_if(|sink| !sink.is_remote);
     }

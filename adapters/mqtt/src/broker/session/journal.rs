@@ -15,10 +15,11 @@ use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
+#[cfg(feature = "cluster")]
+use super::ExchangeId;
 use super::MessageCopy;
 use super::inbound_qos2::Qos2Identity;
 use crate::broker::auth::ClientLogin;
-use crate::broker::cluster::ExchangeId;
 use crate::broker::router::{ContentLocation, Message, Subscription};
 use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
@@ -75,11 +76,13 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Saves the ID of a QoS 2 message from another shard. Its result waits for the token.
+    #[cfg(feature = "cluster")]
     fn save_exchange(&self, _: ExchangeId) -> JournalToken {
         JournalToken::COMMITTED
     }
 
     /// Deletes the ID of a QoS 2 message from another shard. The deletion may be delayed.
+    #[cfg(feature = "cluster")]
     fn delete_exchange(&self, _: ExchangeId) {}
 
     /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.

@@ -14,13 +14,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::cluster::PRIMARY_SHARD;
 use weida_bridge::{ComponentContext, StoreError};
 
 use super::batch::BodyRefCounts;
 use super::brokers::{StoredBroker, broker_of};
 use super::load::{LoadedState, LoadedStore};
 use super::writer::StoreWriter;
+use crate::broker::is_primary;
 
 /// How long a component waits for its predecessor to shut down.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,12 +74,7 @@ pub(crate) async fn lease_listeners(
     cx: &ComponentContext,
 ) -> Result<Option<(LoadedStore, StoreLease)>, ComponentError> {
     lease(cx, None, |stored| {
-        let shard = cx
-            .process
-            .cluster
-            .as_ref()
-            .and_then(|cluster| cluster.shard);
-        let brokers = match shard.is_none_or(|shard| shard.index == PRIMARY_SHARD) {
+        let brokers = match is_primary(cx) {
             true => std::mem::take(&mut stored.loaded.brokers),
             false => Vec::new(),
         };

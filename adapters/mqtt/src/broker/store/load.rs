@@ -21,8 +21,9 @@ use super::rows::{
     SessionRow, WillRow, decode_row, encode_row,
 };
 use super::writer::{StoreWriter, is_out_of_space};
-use crate::broker::cluster::ExchangeId;
 use crate::broker::router::{ContentLocation, Message};
+#[cfg(feature = "cluster")]
+use crate::broker::session::ExchangeId;
 use crate::broker::session::{
     BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy, StoredPacketId,
 };
@@ -54,6 +55,7 @@ pub(crate) struct LoadedState {
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
     /// QoS 2 messages from other shards that may be sent again.
+    #[cfg(feature = "cluster")]
     pub(crate) exchanges: Vec<ExchangeId>,
 }
 
@@ -180,6 +182,7 @@ impl LoadedStore {
             scanner.batch.push(Write::Delete(keys::body(*id)));
         }
         let retained = scanner.retained(&clock).await?;
+        #[cfg(feature = "cluster")]
         let exchanges = scanner.table(Table::Exchange).await?;
         if deletes_orphans {
             scanner.write_cleanup().await?;
@@ -202,6 +205,7 @@ impl LoadedStore {
                 ownerless,
                 shared_queues,
                 retained,
+                #[cfg(feature = "cluster")]
                 exchanges: exchanges.into_iter().map(|(_, id)| id).collect(),
             },
         })

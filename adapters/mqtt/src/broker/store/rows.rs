@@ -13,8 +13,7 @@ use weida_bridge::StoreError;
 use weida_bridge::store::record;
 use weida_bridge::store::{ClockReading, Uptime};
 
-use crate::broker::cluster::ExchangeId;
-use crate::broker::session::Qos2Identity;
+use crate::broker::session::{ExchangeId, Qos2Identity};
 use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
     TopicName, UserProperties, Utf8Bytes, Version,

@@ -91,7 +91,7 @@ impl Resender {
     async fn run(self, mut requests: ResyncRequests) {
         loop {
             requests.next().await;
-            if self.router.remote().is_some() {
+            if self.router.is_sharded() {
                 sleep(SHARD_DELAY).await;
             }
             let filters = &self.source.config.filters;

@@ -34,11 +34,11 @@ use weida_bridge::{
 
 use self::copies::CopySummary;
 use crate::broker::GroupHandle;
-use crate::broker::cluster::{ForwardResult, Forwarded};
-use crate::broker::replies::PendingReply;
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{ForwardOptions, first_reply};
 use crate::broker::router::{
-    FanOutTracker, Message, OVERDUE_AFTER, PublishContext, RetainedQuotaExceeded, Settlement,
-    SettlementStatus, SinkWaker, seconds_left,
+    FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, RetainedQuotaExceeded,
+    Settlement, SettlementStatus, SinkWaker, seconds_left,
 };
 use crate::broker::session::{CommitWaiter, JournalToken, WakeList};
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
@@ -87,6 +87,7 @@ pub(crate) struct Egress {
     /// published either, so that they do not overtake.
     unroutable: HashMap<TopicName, Option<Reason>>,
     /// Distinguishes this route's ordering keys from those of others on the way to another shard.
+    #[cfg(feature = "cluster")]
     key_salt: u64,
     /// The version of the router's `WaitingSinks` before the current batch.
     demand_version: u64,
@@ -172,6 +173,7 @@ impl Egress {
             requests: FuturesUnordered::new(),
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
+            #[cfg(feature = "cluster")]
             key_salt: rand::random(),
             demand_version: 0,
             has_consumers: None,
@@ -518,9 +520,13 @@ impl Egress {
         let publication = PublishContext {
             tracker: Some(&tracker),
             wakes: Some(wakes),
-            is_retained: retained,
-            is_at_most_once: !reliable && !route.is_request,
-            order_key: reliable.then_some(delivery.key ^ self.key_salt),
+            #[cfg(feature = "cluster")]
+            forward: ForwardOptions {
+                is_retained: retained,
+                is_at_most_once: !reliable && !route.is_request,
+                order_key: reliable.then_some(delivery.key ^ self.key_salt),
+                ..ForwardOptions::default()
+            },
             ..PublishContext::default()
         };
         let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
@@ -667,7 +673,7 @@ impl Egress {
         let GroupHandle {
             router, replies, ..
         } = &self.shared;
-        let mut forwarded = None;
+        let mut delivered = FanOutResult::default();
         let local = replies.new_address().and_then(|address| {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(address.topic.clone());
@@ -680,20 +686,22 @@ impl Egress {
                     ..PublishContext::default()
                 };
                 let make_message = || Arc::new(Message::new(publish, now));
-                forwarded = router
-                    .publish(topic.as_bytes(), publication, make_message)
-                    .forwarded;
+                delivered = router.publish(topic.as_bytes(), publication, make_message);
                 receivers
             })
         });
         let id = delivery.id;
-        if local.is_none() && forwarded.is_none() {
+        if local.is_none() && !delivered.is_forwarded() {
             let reason = format!("topic {:?}: no subscriber", Untrusted(topic.as_str()));
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
             return self.sink.fail(id, outcome, reason);
         }
+        #[cfg(feature = "cluster")]
+        let reply = first_reply(local, delivered.forwarded);
+        #[cfg(not(feature = "cluster"))]
+        let reply = async { Some(local?.reply().await) };
         self.requests.push(Box::pin(async move {
-            let outcome = match timeout_at(deadline, first_reply(local, forwarded)).await {
+            let outcome = match timeout_at(deadline, reply).await {
                 Ok(Some(reply)) => {
                     Outcome::Reply(Box::new(to_reply(&reply.properties.message, reply.payload)))
                 }
@@ -703,26 +711,5 @@ impl Egress {
             };
             (id, outcome)
         }));
-    }
-}
-
-/// Waits for a reply from this shard or another. Returns `None` if no session has the request.
-async fn first_reply(
-    local: Option<PendingReply>,
-    forwarded: Option<Arc<Forwarded>>,
-) -> Option<Box<Publish>> {
-    let has_local_receivers = local.is_some();
-    let local = async { Some(local?.reply().await) };
-    let remote = async {
-        match forwarded?.wait().await {
-            (_, Some(reply)) => Some(Some(reply)),
-            (ForwardResult::NoSubscriber, None) if !has_local_receivers => Some(None),
-            (_, None) => None,
-        }
-    };
-    tokio::select! {
-        Some(reply) = local => Some(reply),
-        Some(reply) = remote => reply,
-        else => std::future::pending().await,
     }
 }

@@ -17,6 +17,7 @@ use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic}
 use self::route_input::{ClientMessage, RouteInput};
 use super::events;
 use super::settle::publish_rejection;
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::{Forwarded, ForwardedPublishes};
 use crate::broker::io::{
     ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,
@@ -135,6 +136,7 @@ struct RouteInputs {
     busy: Vec<RouteInput>,
     /// By route index.
     idle: FxHashMap<usize, RouteInput>,
+    #[cfg(feature = "cluster")]
     forwarded: ForwardedPublishes,
     /// Results of publishes that were decided without waiting for a route.
     ready: Vec<(u64, PublishVerdict)>,
@@ -323,6 +325,7 @@ impl PublishHandler for SessionIngress {
         result
     }
 
+    #[cfg(feature = "cluster")]
     fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
         let inputs = self.inputs.get_or_insert_default();
         inputs.forwarded.push(serial, bytes, forwarded);
@@ -350,6 +353,7 @@ impl PublishHandler for SessionIngress {
         for (serial, verdict) in inputs.ready.drain(..) {
             settled(serial, verdict);
         }
+        #[cfg(feature = "cluster")]
         inputs.forwarded.poll(cx, &mut settled);
         (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
         let routes = &*self.routes;
@@ -374,9 +378,14 @@ impl PublishHandler for SessionIngress {
     }
 
     fn is_full(&self) -> bool {
-        self.inputs
-            .as_ref()
-            .is_some_and(|inputs| inputs.qos0_full || inputs.forwarded.is_full())
+        let Some(inputs) = &self.inputs else {
+            return false;
+        };
+        #[cfg(feature = "cluster")]
+        if inputs.forwarded.is_full() {
+            return true;
+        }
+        inputs.qos0_full
     }
 
     fn backlog_bytes(&self) -> usize {
@@ -395,15 +404,13 @@ impl PublishHandler for SessionIngress {
     }
 
     fn in_flight(&self) -> u32 {
-        let inputs = self.inputs.iter().flat_map(|inputs| &inputs.busy);
-        let forwarded = self.inputs.iter().map(|inputs| inputs.forwarded.len());
-        u32::try_from(
-            inputs
-                .map(RouteInput::unfinished)
-                .chain(forwarded)
-                .sum::<usize>(),
-        )
-        .unwrap_or(u32::MAX)
+        let Some(inputs) = &self.inputs else {
+            return 0;
+        };
+        let count: usize = inputs.busy.iter().map(RouteInput::unfinished).sum();
+        #[cfg(feature = "cluster")]
+        let count = count + inputs.forwarded.len();
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {

@@ -1,6 +1,7 @@
 //! A test server with an in-memory route table, and configuration helpers.
 
 pub(crate) mod client;
+#[cfg(feature = "cluster")]
 mod cluster;
 pub(crate) mod disk;
 pub(crate) mod log;
@@ -28,6 +29,7 @@ use weida_mqtt::metrics::ListenerMetrics;
 use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, ConnectOptions};
+#[cfg(feature = "cluster")]
 pub(crate) use cluster::TestCluster;
 pub(crate) use disk::Disk;
 

@@ -56,7 +56,7 @@ pub(crate) async fn relay_connection<I: PublishHandlerFactory>(
         let silent = permit.as_ref().map_err(|error| *error);
         let silent = silent.and_then(|_| front_end.silent.admit(address));
         let evictions = (evicted(&permit), evicted(&silent));
-        handshake.silent_permit = silent.ok();
+        handshake.relay.silent_permit = silent.ok();
         tokio::select! {
             biased;
             client = handshake.forward(&front_end, stream, remote, permit, &stop) => return client,
@@ -156,7 +156,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     ) -> Option<ForwardedClient> {
         let (stream, remote, connect, _rejection_slot) =
             self.receive(stream, remote, &mut permit, stop).await?;
-        self.silent_permit = None;
+        self.relay.silent_permit = None;
         let opened = match &permit {
             Ok(_) => self.open_channel(front_end, remote, &connect, stop).await,
             Err(error) => Err((*error).into()),
@@ -208,8 +208,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             };
             // A shutdown does not interrupt this. If the shard had already accepted the client, it
             // would see a lost connection and publish the will.
-            let request =
-                front_end.request(&mut channel, Action::Connect(client), &self.raw_connect);
+            let request = front_end.request(
+                &mut channel,
+                Action::Connect(client),
+                &self.relay.raw_connect,
+            );
             match timeout_at(self.deadline + SHARD_GRACE, request).await {
                 Ok(true) => return Ok((shard, number, channel)),
                 Ok(false) if Instant::now() < self.deadline => {}

@@ -57,7 +57,7 @@ pub(crate) async fn serve_channel<I: PublishHandlerFactory>(
         Span::current().record("addr", field::display(remote));
         let started_at = handshake.started_at.checked_sub(client.elapsed);
         handshake.started_at = started_at.unwrap_or(handshake.started_at);
-        handshake.relayed = Some(client);
+        handshake.relay.client = Some(client);
         let limits = shard.admission_limits(&server.limits);
         server.admission.set_limits(&limits);
         let permit = server.admission.admit(remote.ip());
@@ -118,7 +118,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     /// Verifies the certificates of a relayed client against this gateway's CAs and revocation
     /// lists, which then apply for as long as the client is connected.
     pub(crate) fn verify_relayed_certificates(&mut self) -> Result<(), ConnectRejection> {
-        if let (Some(client), Some(tls)) = (&self.relayed, &self.server.tls) {
+        if let (Some(client), Some(tls)) = (&self.relay.client, &self.server.tls) {
             let denied = LoginError::Denied("the shard's gateway rejects the client certificate");
             let verified = tls.relayed_client(&client.certificates);
             self.tls = Some(Box::new(verified.map_err(|_| denied)?));

@@ -12,14 +12,14 @@ use weida_bridge::BoxFuture;
 
 use super::wire::{self, PublishFrame};
 use crate::broker::GroupHandle;
-use crate::broker::cluster::{ExchangeId, ForwardMode, ForwardResult, Forwarded, Peers};
+use crate::broker::cluster::{ForwardMode, ForwardOptions, ForwardResult, Forwarded, Peers, Scope};
 use crate::broker::io::PauseBudget;
 use crate::broker::router::{
-    FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, QueueOutcomes, Scope,
-    Settlement, SettlementStatus, SinkWaker,
+    FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, QueueOutcomes, Settlement,
+    SettlementStatus, SinkWaker,
 };
 use crate::broker::session::{
-    BlockedPublish, BlockedPublishSlot, CommitWaiter, JournalToken, WakeList,
+    BlockedPublish, BlockedPublishSlot, CommitWaiter, ExchangeId, JournalToken, WakeList,
 };
 use crate::codec::{Publish, QoS};
 use crate::config::QueueFull;
@@ -137,7 +137,10 @@ impl ReceivedMessage<'_> {
         let (router, message) = (&self.group.router, &self.message);
         let context = PublishContext {
             origin: self.origin,
-            scope: self.scope,
+            forward: ForwardOptions {
+                scope: self.scope,
+                ..context.forward
+            },
             ..context
         };
         let result = router.publish(message.topic().as_bytes(), context, || Arc::clone(message));

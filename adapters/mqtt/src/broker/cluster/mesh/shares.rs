@@ -12,8 +12,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::MeshState;
+use crate::broker::cluster::balance::CLAIM_TIMEOUT;
 use crate::broker::cluster::{ForwardMode, ForwardResult};
-use crate::broker::router::{CLAIM_TIMEOUT, Router, ShareGroup, StoredQueues};
+use crate::broker::router::{Router, ShareGroup, StoredQueues};
 
 /// The interval at which the members of each shared subscription are counted.
 const INTERVAL: Duration = Duration::from_millis(200);

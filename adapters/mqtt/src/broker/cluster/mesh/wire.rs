@@ -12,10 +12,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use crate::broker::cluster::{
-    Audience, ExchangeId, FilterChange, Forward, ForwardMode, ForwardResult,
-};
+use crate::broker::cluster::{Audience, FilterChange, Forward, ForwardMode, ForwardResult};
 use crate::broker::router::Message;
+use crate::broker::session::ExchangeId;
 use crate::broker::store::rows::{MessageRow, PublisherRow};
 
 pub(super) const VERSION: u8 = 1;

@@ -13,17 +13,12 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use super::{Peers, shards_in};
-use crate::broker::session::{Journal, JournalToken};
+use crate::broker::session::{ExchangeId, Journal, JournalToken};
 
 /// The most IDs that a shard remembers. It forgets the oldest first.
 pub(super) const MAX_EXCHANGES: usize = 65_536;
-
-/// Identifies one QoS 2 exchange in a cluster: its start in Unix seconds, and a random number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ExchangeId(u64, u64);
 
 impl ExchangeId {
     pub(crate) fn random() -> Self {

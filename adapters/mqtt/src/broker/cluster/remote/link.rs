@@ -15,9 +15,10 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use super::exchange::MAX_EXCHANGES;
-use super::{Audience, Exchange, ExchangeId};
+use super::{Audience, Exchange};
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{DeliveryTicket, Message};
+use crate::broker::session::ExchangeId;
 use crate::codec::{Publish, QoS};
 
 /// The size up to which at-most-once routes may fill the queue while the shard is unreachable. Their

@@ -12,7 +12,9 @@ use super::super::handler::{DispatchResult, PublishHandler, PublishHandlerFactor
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
-use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Scope};
+#[cfg(feature = "cluster")]
+use crate::broker::cluster::{ForwardOptions, Scope};
+use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,
@@ -183,7 +185,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             );
         }
         // Other shards may not have stored the first copy, so they get a retry like the routes.
-        let fans_out = is_first || self.server.router.remote().is_some();
+        let fans_out = is_first || self.server.router.is_sharded();
         let retains = publish.retain && fans_out && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
@@ -219,12 +221,16 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             retained = Some(message);
         }
+        #[cfg(feature = "cluster")]
         let mut exchange = None;
         if let Some(packet_id) = publish.packet_id
             && publish.qos == QoS::ExactlyOnce
         {
             let mut received = self.session.inbound_qos2();
-            exchange = (self.server.router.remote()).map(|_| received.exchange(packet_id));
+            #[cfg(feature = "cluster")]
+            if self.server.router.is_sharded() {
+                exchange = Some(received.exchange(packet_id));
+            }
             if is_first {
                 // The writes of one pass of the event loop form one transaction, so the identifier
                 // is stored atomically with the queued and retained copies.
@@ -246,7 +252,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             return (PublishVerdict::NoSubscribers, dispatched);
         }
         let (origin, now) = (self.session.number(), self.now);
-        let (topic, bytes) = (publish.topic.clone(), publish.payload.len());
+        let topic = publish.topic.clone();
+        #[cfg(feature = "cluster")]
+        let bytes = publish.payload.len();
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
@@ -256,10 +264,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             behind: self.pacing.may_pause(now).then_some(&mut behind),
             blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
-            scope: if is_first { Scope::All } else { Scope::Retry },
-            is_retained: retains,
-            publisher: publisher.as_ref(),
-            exchange: exchange.as_ref(),
+            #[cfg(feature = "cluster")]
+            forward: ForwardOptions {
+                scope: if is_first { Scope::All } else { Scope::Retry },
+                is_retained: retains,
+                publisher: publisher.as_ref(),
+                exchange: exchange.as_ref(),
+                ..ForwardOptions::default()
+            },
             ..PublishContext::default()
         };
         let router = &self.server.router;
@@ -273,11 +285,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.wait_for_space(serial, blocked);
         }
         // A retained message counts as accepted even without subscribers.
-        let mut is_accepted = retains || !is_first;
+        // So does a QoS 0 message for other shards, whose result is not awaited.
+        let is_accepted = retains || !is_first || (serial.is_none() && delivered.is_forwarded());
+        #[cfg(feature = "cluster")]
         if let Some(forwarded) = delivered.forwarded {
-            match serial {
-                Some(serial) => self.acks.queue.expect(serial, 1),
-                None => is_accepted = true,
+            if let Some(serial) = serial {
+                self.acks.queue.expect(serial, 1);
             }
             self.handler.track(serial, bytes, forwarded);
         }

@@ -31,7 +31,9 @@ const FEW_FILTERS: usize = 128;
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), CloseReason> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
-        let (mut commit, mut registrations) = (JournalToken::COMMITTED, Vec::new());
+        let mut commit = JournalToken::COMMITTED;
+        #[cfg(feature = "cluster")]
+        let mut registrations = Vec::new();
         for (index, subscription) in subscribe.filters.iter().enumerate() {
             let code = if index < MAX_FILTERS_PER_PACKET {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
@@ -39,6 +41,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
             };
             let is_refused = code.is_err();
+            #[cfg(feature = "cluster")]
             if let (Some(remote), Ok(filter)) = (self.server.router.remote(), &subscription.filter)
                 && !is_refused
             {
@@ -69,19 +72,21 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             properties: AckProperties::default(),
             codes,
         });
-        if registrations.is_empty() && self.unregistered.is_empty() {
-            return self.send_after_commit(commit, suback);
+        #[cfg(feature = "cluster")]
+        if !registrations.is_empty() || !self.unregistered.is_empty() {
+            self.unregistered.push(Box::pin(async move {
+                for registration in registrations {
+                    registration.await;
+                }
+                (commit, suback)
+            }));
+            return Ok(());
         }
-        self.unregistered.push(Box::pin(async move {
-            for registration in registrations {
-                registration.await;
-            }
-            (commit, suback)
-        }));
-        Ok(())
+        self.send_after_commit(commit, suback)
     }
 
     /// Sends each SUBACK whose filters all shards of the cluster have.
+    #[cfg(feature = "cluster")]
     pub(super) fn send_registered(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         while let Some(first) = self.unregistered.first_mut()
             && let Poll::Ready((commit, suback)) = first.as_mut().poll(cx)

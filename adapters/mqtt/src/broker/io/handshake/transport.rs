@@ -17,8 +17,11 @@ use super::super::stream::{Stream, with_prefix};
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::broker::auth::ClientAddr;
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::ListenerRole;
-use crate::codec::{Connect, ReasonCode, complete_packet};
+#[cfg(feature = "cluster")]
+use crate::codec::complete_packet;
+use crate::codec::{Connect, ReasonCode};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
 
@@ -33,7 +36,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         permit: &mut Result<Permit, AdmitError>,
     ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
         let server = self.server;
-        if self.relayed.is_some() {
+        #[cfg(feature = "cluster")]
+        if self.relay.client.is_some() {
             return Some((stream, remote, None));
         }
         if let ClientAddr::Net(balancer) = remote
@@ -43,9 +47,12 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             let client = self.read_proxy_header(&mut stream, balancer).await?;
             remote = ClientAddr::Net(client);
             Span::current().record("addr", field::display(remote));
-            let mut permits = permit.iter().chain(&self.silent_permit);
-            if let Err(error) = permits.try_for_each(|permit| permit.set_address(client.ip())) {
-                (*permit, self.silent_permit) = (Err(error), None);
+            let mut permits = permit.iter();
+            let result = permits.try_for_each(|permit| permit.set_address(client.ip()));
+            #[cfg(feature = "cluster")]
+            let result = self.relay.set_address(result, client.ip());
+            if let Err(error) = result {
+                *permit = Err(error);
             }
         }
         let mut rejection_slot = None;
@@ -147,10 +154,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     ) -> Result<Event, Option<ConnectRejection>> {
         let mut has_read = false;
         loop {
+            #[cfg(feature = "cluster")]
             if matches!(self.server.role, ListenerRole::FrontEnd(_))
                 && let Some(packet) = complete_packet(&self.read.bytes)
             {
-                self.raw_connect = packet.to_vec();
+                self.relay.raw_connect = packet.to_vec();
             }
             let now = Instant::now().into_std();
             match self.connection.receive(&mut self.read.bytes, now) {

@@ -135,6 +135,7 @@ proptest! {
     }
 }
 
+#[cfg(feature = "cluster")]
 #[test]
 fn refused_message_does_not_outdate_that_of_another_shard() {
     let ((mut retained, _), now) = (retained_messages(1, 1 << 20), Instant::now());

@@ -44,6 +44,7 @@ pub(crate) struct ShareGroup {
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
     /// The last measured `ShareLoad`, as twice the connected members plus one for a backlog.
+    #[cfg(feature = "cluster")]
     pub(crate) load: AtomicU64,
 }
 
@@ -58,6 +59,7 @@ pub(crate) struct ShareState {
     /// Whether the queue outlasts the last member, because other shards have members.
     pub(crate) keeps_queue: bool,
     /// The time at which the last member on any shard was found to be gone.
+    #[cfg(feature = "cluster")]
     pub(crate) unclaimed_since: Option<Instant>,
 }
 
@@ -77,7 +79,7 @@ pub(crate) enum Dispatch {
 }
 
 impl ShareGroup {
-    pub(super) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
+    pub(in crate::broker) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         let store_key = StoredKey::shared(&settings.group, filter.as_bytes());
         let persister = Persister::new(
@@ -98,11 +100,13 @@ impl ShareGroup {
                 queue: ShareQueue::new(settings, persister),
                 is_route_waiting: false,
                 keeps_queue: false,
+                #[cfg(feature = "cluster")]
                 unclaimed_since: None,
             }),
             store_key,
             is_sharded: settings.is_sharded,
             has_queued: AtomicBool::new(false),
+            #[cfg(feature = "cluster")]
             load: AtomicU64::new(0),
         }
     }
@@ -121,7 +125,7 @@ impl ShareGroup {
     }
 
     /// Returns the key of the group's rows in the store.
-    pub(crate) const fn store_key(&self) -> StoredKey {
+    pub(in crate::broker) const fn store_key(&self) -> StoredKey {
         self.store_key
     }
 
@@ -165,6 +169,7 @@ impl ShareGroup {
     pub(super) fn join(&self, subscription: Subscription) -> usize {
         let mut state = self.state.lock();
         state.members.push(subscription);
+        #[cfg(feature = "cluster")]
         self.load.fetch_add(2, Ordering::Relaxed);
         state.members.len()
     }

@@ -1,5 +1,7 @@
 //! Tests of shared subscription dispatch, without sockets.
 
+use std::time::Duration;
+
 use std::collections::VecDeque;
 use std::task::{Wake, Waker};
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
-use crate::broker::cluster::ExchangeId;
 use crate::broker::router::{Message, Subscription};
+#[cfg(feature = "cluster")]
+use crate::broker::session::ExchangeId;
 use crate::broker::session::{
     AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, Qos2Identity,
     RetainedChange, SessionRecord, StoreHealth, will_to_publish,
@@ -113,12 +114,14 @@ impl Journal for StoreWriter {
         self.put(key, None, AwaitedBy::Publisher, false)
     }
 
+    #[cfg(feature = "cluster")]
     fn save_exchange(&self, id: ExchangeId) -> JournalToken {
         let key = keys::exchange(id.to_bytes());
         let value = encode_row(&key, &id);
         self.put(key, Some(value), AwaitedBy::Publisher, true)
     }
 
+    #[cfg(feature = "cluster")]
     fn delete_exchange(&self, id: ExchangeId) {
         self.put(keys::exchange(id.to_bytes()), None, AwaitedBy::None, false);
     }
