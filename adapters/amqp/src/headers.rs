@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, HeaderType, Headers, HeadersError, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;

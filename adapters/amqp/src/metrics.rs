@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::metrics::{Counter, Gauge};
-use weida_bridge::status::BrokerStatus;
 use weida_bridge::{ComponentContext, RouteId};
 
 weida_bridge::metrics! {

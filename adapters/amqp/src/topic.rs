@@ -1,6 +1,6 @@
 //! The AMQP topic syntax, and the names of the headers that gateways write.
 
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 
 /// The syntax of routing keys: words separated by `.`, the wildcards `*` and `#`, and at most 255
@@ -15,7 +15,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 /// assert_eq!(WEIDA.name_to(&AMQP, "a.%2A")?, "a.*");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const AMQP: TopicSyntax = weida_bridge::names::syntax::AMQP;
+pub const AMQP: TopicSyntax = weida_bridge::message::names::syntax::AMQP;
 
 /// Returns the routing keys that are reserved at `exchange`. A route publishes to them only if its
 /// configuration names them literally.

@@ -16,17 +16,25 @@
 //! ```
 
 mod caps;
+pub mod clients;
 mod component;
 mod context;
 mod demand;
 mod drain;
 mod erased;
 pub mod import;
+#[cfg(any(test, feature = "test-util"))]
+pub mod memory;
 mod peers;
+pub mod pressure;
 mod queues;
+pub mod rejection;
+pub mod route_table;
+pub mod scope;
 pub mod setup;
 mod spec;
 mod stats;
+pub mod status;
 
 use std::future::{Future, ready};
 
@@ -120,9 +128,9 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     }
 
     /// Returns whether the ACL lets a route send a stored message of this listener again. A
-    /// listener that checks [`may_route`](crate::acl::Permissions::may_route) for new messages
+    /// listener that checks [`may_route`](crate::access::acl::Permissions::may_route) for new messages
     /// implements this with the same comparison.
-    fn may_replay(_source: &Self::Source, _publish: crate::acl::StoredPublish<'_>) -> bool {
+    fn may_replay(_source: &Self::Source, _publish: crate::access::acl::StoredPublish<'_>) -> bool {
         true
     }
 

@@ -17,6 +17,7 @@ mod dedup;
 mod forward;
 mod rate;
 mod request;
+pub mod route;
 mod settings;
 mod sink;
 mod source;
@@ -60,12 +61,12 @@ use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use crate::body::{StreamedBytes, Streaming};
-use crate::envelope::Envelope;
+use crate::message::body::{StreamedBytes, Streaming};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{Outcome, Reason};
+use crate::message::resync::Resync;
+use crate::message::route_id::RouteId;
 use crate::metrics::{BreakerState, LatencyCounts, RouteState};
-use crate::outcome::{Outcome, Reason};
-use crate::resync::Resync;
-use crate::route_id::RouteId;
 
 /// How often [`Engine::finished`] checks the route.
 const FINISHED_POLL: Duration = Duration::from_millis(5);

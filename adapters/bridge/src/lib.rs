@@ -10,18 +10,16 @@
 //!
 //! `docs/glossary.md` in the repository defines the project's terms.
 //!
-//! | Area | Modules |
+//! | Module | Contents |
 //! | --- | --- |
-//! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
-//! | Routes | [`route`], [`engine`], [`route_table`], [`resync`] |
-//! | Topic mapping and templates | [`names`] |
-//! | Delivery results | [`outcome`], [`RequestFailure`] |
-//! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`acl`], [`status`]; `memory` |
-//! | Sessions and persistence | [`session`], [`store`] |
-//! | Shards of a cluster | `cluster` |
-//! | Resource limits | [`limits`], [`pressure`] |
-//! | Tasks and reconnects | [`scope`], [`backoff`] |
-//! | Metric names | [`metrics`](mod@metrics) |
+//! | [`message`] | Envelopes, topics and their mapping, headers, and outcomes |
+//! | [`engine`] | Ordering, retries, spooling and dead letters of one route |
+//! | [`adapter`] | The traits of an adapter, and what the gateway gives it |
+//! | [`access`] | Logins, admission and ACLs of listeners |
+//! | [`config`] | Configuration values, secrets and diagnostics |
+//! | [`store`] | The interface to the gateway's storage |
+//! | [`metrics`](mod@metrics) | Metric names |
+//! | `cluster` | Shards and their replicated log, with the feature of that name |
 //!
 //! # Example
 //!
@@ -49,75 +47,52 @@
 //! # }
 //! ```
 
-pub mod acl;
+pub mod access;
 pub mod adapter;
-pub mod auth;
-pub mod backoff;
-pub mod body;
-pub mod clients;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 pub mod config;
 pub mod engine;
-pub mod envelope;
-pub mod headers;
-pub mod limits;
-#[cfg(any(test, feature = "test-util"))]
-pub mod memory;
-pub mod message_id;
+pub mod message;
 pub mod metrics;
-pub mod names;
-pub mod outcome;
-pub mod pressure;
-pub mod rejection;
-pub mod reserved;
-pub mod resync;
-pub mod route;
-mod route_id;
-pub mod route_table;
-pub mod scope;
-pub mod session;
-pub mod status;
 pub mod store;
-pub mod topic;
-pub mod untrusted;
 
+#[cfg(feature = "test-util")]
+pub use adapter::memory::MemoryRouteTable;
+pub use adapter::pressure::Pressure;
+pub use adapter::rejection::Rejection;
+pub use adapter::route_table::{RouteTable, RouteTableError};
+pub use adapter::scope::{ShutdownSummary, TaskScope};
 pub use adapter::{Adapter, Component, ComponentContext};
-pub use backoff::{Backoff, Reconnect};
+pub use config::backoff::{Backoff, Reconnect};
+pub use engine::route::{
+    AckOn, DeliveryClass, HeaderNames, LossDescription, NameEvaluator, NameRejected, Pattern,
+    RetainPolicy, Route, TopicMapping,
+};
 pub use engine::{
     Ack, AckAction, AckTag, Completer, ConnectionState, Counters, Delivery, DeliveryId, Engine,
     REMOVED_FILTER, SinkHandle, SourceHandle,
 };
-pub use envelope::{
+pub use futures_core::future::BoxFuture;
+pub use message::envelope::{
     DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef, Trace,
     Via, ViaError,
 };
-pub use futures_core::future::BoxFuture;
-pub use headers::{HeaderType, Headers, HeadersError};
-#[cfg(feature = "test-util")]
-pub use memory::MemoryRouteTable;
-pub use message_id::MessageId;
-pub use names::{
+pub use message::headers::{HeaderType, Headers, HeadersError};
+pub use message::id::MessageId;
+pub use message::names::{
     Captures, NameError, ReservedNameError, ReservedNames, Template, TemplateError, TopicSyntax,
     WEIDA,
 };
-pub use outcome::replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
-pub use outcome::request_failure::RequestFailure;
-pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
-pub use pressure::Pressure;
-pub use rejection::Rejection;
-pub use resync::{Resent, ResyncRequests};
-pub use route::{
-    AckOn, DeliveryClass, HeaderNames, LossDescription, NameEvaluator, NameRejected, Pattern,
-    RetainPolicy, Route, TopicMapping,
-};
-pub use route_id::RouteId;
-pub use route_table::{RouteTable, RouteTableError};
-pub use scope::{ShutdownSummary, TaskScope};
-pub use session::SessionKey;
+pub use message::outcome::replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
+pub use message::outcome::request_failure::RequestFailure;
+pub use message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
+pub use message::resync::{Resent, ResyncRequests};
+pub use message::route_id::RouteId;
+pub use message::session::SessionKey;
+pub use message::topic::Topic;
+pub use message::untrusted::Untrusted;
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
-pub use topic::Topic;
-pub use untrusted::Untrusted;
 
 /// The examples of the README run as tests.
 #[cfg(doctest)]

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use weida_bridge::BoxFuture;
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::cluster::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::status::BrokerStatus;
 use weida_net::BrokerUrl;
 
 use crate::client::{

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::metrics::{Counter, MetricsScope};
-use weida_bridge::status::BrokerStatus;
 
 weida_bridge::metrics! {
     PUBLISH_ACKS: Counter "nats_publish_acks_total" ["broker", "duplicate"]

@@ -4,7 +4,7 @@
 
 use sha2::{Digest, Sha256};
 use weida_bridge::Principal;
-use weida_bridge::auth::Identity;
+use weida_bridge::access::auth::Identity;
 
 /// The key hash and names of a verified client certificate.
 #[derive(Debug, Clone)]

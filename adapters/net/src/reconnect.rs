@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, warn};
 use weida_bridge::Untrusted;
-use weida_bridge::status::{BrokerState, ConnectionStatus};
+use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
 
 use crate::pool::{Attempt, DialPermission};
 use crate::retry_delay::{RetryDelays, was_healthy};

@@ -5,12 +5,12 @@ mod component;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
     GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Streaming,
     Support, Task, WatchedCounter,
 };
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};

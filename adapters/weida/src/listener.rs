@@ -20,7 +20,7 @@ use socket2::{Domain, Socket, Type};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida::{Acceptor, Admission, Binding, ClientTrust, Publisher, Puller, Replier, ServerTls};
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{ComponentError, InheritedSocket, Instance, RouteStats};
 use weida_bridge::config::{Bind, Size};
 use weida_bridge::metrics::{MetricsScope, RefusedCause, label};

@@ -9,8 +9,8 @@ use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::ExchangeSink;
+use weida_bridge::adapter::memory::EgressProbe;
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::memory::EgressProbe;
 use weida_bridge::{
     ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, RouteTable, Template,
 };

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::config::Time;
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
 use weida_testkit::eventually;
 

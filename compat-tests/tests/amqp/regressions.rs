@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::config::{Secret, Time};
-use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
 use weida_testkit::{TcpRelay, eventually};
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, Mechanism};
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::config::{ClientTlsConfig, Secret};
-use weida_bridge::status::BrokerState;
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 

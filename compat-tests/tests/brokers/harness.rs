@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::Process as Gateway;
+use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
 use weida_bridge::config::Count;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::status::{BrokerState, BrokerStatus};
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable, RetainPolicy,
     Route, RouteId, Template, Topic, WEIDA,

@@ -9,7 +9,7 @@ use weida::{
     Acknowledgement, Cursors, Identity, IncomingTransfer, OutgoingTransfer, Pusher, Runtime,
     RuntimeConfig, TransferMeta,
 };
-use weida_bridge::body::PROGRESS_TIMEOUT;
+use weida_bridge::message::body::PROGRESS_TIMEOUT;
 use weida_testkit::{Process, Signal, eventually_some, free_port};
 
 use crate::harness::{Gateway, TIMEOUT, is_long, report, script};

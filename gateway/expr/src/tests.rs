@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tokio::time::Instant;
-use weida_bridge::names::syntax::MQTT;
+use weida_bridge::message::names::syntax::MQTT;
 use weida_bridge::{Envelope, Topic};
 
 use crate::{CompileProblem, EvalProblem, Expression, Expressions, Pipeline, Verdict, fuzzing};

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 use tracing::warn;
-use weida_bridge::auth::{Identity, Login, LoginError, address_group};
+use weida_bridge::access::auth::{Identity, Login, LoginError, address_group};
 use weida_bridge::config::Secret;
 use weida_net::UrlError;
 

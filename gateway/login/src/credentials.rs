@@ -11,8 +11,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use weida_bridge::BoxFuture;
-use weida_bridge::auth::scram::{Key, Verifier, sign};
-use weida_bridge::auth::{Authenticator, Identity, Login, LoginError, Security, address_group};
+use weida_bridge::access::auth::scram::{Key, Verifier, sign};
+use weida_bridge::access::auth::{
+    Authenticator, Identity, Login, LoginError, Security, address_group,
+};
 use weida_bridge::config::AuthMethod;
 
 use crate::CredentialConfig;

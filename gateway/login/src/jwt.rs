@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Header, Validation};
 use serde_json::{Map, Value};
-use weida_bridge::auth::{Identity, LoginError};
+use weida_bridge::access::auth::{Identity, LoginError};
 use weida_bridge::config::MIB;
 use weida_bridge::config::files::read_small;
 

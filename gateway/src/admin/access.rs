@@ -21,7 +21,7 @@ use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use weida_bridge::auth::{self, Login, Security};
+use weida_bridge::access::auth::{self, Login, Security};
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
 use super::listener::{ClientInfo, Origin};

@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use weida_bridge::auth::{Admission, Permit};
+use weida_bridge::access::auth::{Admission, Permit};
 use weida_bridge::config::{Count, Limits};
 use weida_net::{ServerTls, TlsClient};
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::pressure::PressureLevel;
+use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
 use weida_bridge::adapter::{AnySpec, FanOut, TopicDrops};
 use weida_bridge::config::Secret;
 use weida_bridge::metrics::{self as names, MetricsScope};
-use weida_bridge::pressure::PressureLevel;
-use weida_bridge::status::{BrokerState, BrokerStatus};
 use weida_bridge::{ConnectionState, Envelope, GatewayId, MemoryRouteTable, Outcome, Topic};
 use weida_core::Fingerprint;
 

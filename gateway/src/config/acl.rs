@@ -2,9 +2,9 @@
 
 mod overlap;
 
-use weida_bridge::acl::{AclRule, fill_variables};
+use weida_bridge::access::acl::{AclRule, fill_variables};
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Diagnostics, Section, legacy};
 use weida_bridge::report;
 use weida_login::CredentialConfig;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::setup::UrlScheme;
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RoleKind};
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{
     AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Reader, Section, legacy, nearest,
     schema,

@@ -28,7 +28,7 @@ mod tokens;
 
 use std::sync::Arc;
 
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 use weida_login::CredentialConfig;

@@ -1,7 +1,7 @@
 //! Builds the schemas of all configuration tables, and the JSON Schema of the whole file.
 
 use serde_json::{Value, json};
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{AnyAdapter, RoleKind};
 use weida_bridge::config::schema::{self, KnownKey, ordered};
 use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};

@@ -12,8 +12,8 @@ use tracing::{info, warn};
 use utoipa::ToSchema;
 use weida_bridge::RouteId;
 use weida_bridge::adapter::Incident;
+use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
-use weida_bridge::pressure::PressureLevel;
 
 use super::GatewayState;
 use crate::storage::RouteStorage;

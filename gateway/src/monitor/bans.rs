@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tracing::warn;
 use utoipa::ToSchema;
-use weida_bridge::auth::{Ban, ClientSelector, Security};
+use weida_bridge::access::auth::{Ban, ClientSelector, Security};
 use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
 
@@ -234,7 +234,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use weida_bridge::MemoryStore;
-    use weida_bridge::auth::{ClientInfo, Identity};
+    use weida_bridge::access::auth::{ClientInfo, Identity};
 
     use super::*;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::Reason;
+use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
 use weida_bridge::adapter::{AnyAdapter, AnyComponent, RoleKind};
 use weida_bridge::config::Bind;
-use weida_bridge::status::{BrokerState, BrokerStatus};
 
 use super::GatewayState;
 

@@ -28,10 +28,10 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::clients::ClientRegistry;
+use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::adapter::{Peers, Queues};
-use weida_bridge::clients::ClientRegistry;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
 

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
+use weida_bridge::adapter::status::NOT_CONNECTED;
 use weida_bridge::metrics::RouteState;
-use weida_bridge::status::NOT_CONNECTED;
 use weida_bridge::{Counters, RouteId};
 
 use super::GatewayState;

@@ -8,8 +8,8 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::Principal;
+use weida_bridge::adapter::clients::{Client, ClientRegistry};
 use weida_bridge::adapter::{AnyAdapter, ClientSession, RoleKind};
-use weida_bridge::clients::{Client, ClientRegistry};
 
 use super::GatewayState;
 

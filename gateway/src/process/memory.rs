@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::Pressure;
-use weida_bridge::pressure::PressureLevel;
+use weida_bridge::adapter::pressure::PressureLevel;
 
 use crate::config::MemoryLimits;
 use crate::monitor::GatewayState;

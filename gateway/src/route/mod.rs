@@ -21,13 +21,13 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::acl::{AclRule, StoredPublish};
+use weida_bridge::access::acl::{AclRule, StoredPublish};
+use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
 use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
-use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
     RouteId,

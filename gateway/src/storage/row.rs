@@ -14,8 +14,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use weida_bridge::envelope::{SessionRow, Trace};
-use weida_bridge::names::syntax::STORED;
+use weida_bridge::message::envelope::{SessionRow, Trace};
+use weida_bridge::message::names::syntax::STORED;
 use weida_bridge::store::{StoreClock, record};
 use weida_bridge::{
     Envelope, GatewayId, HeaderType, Headers, MessageId, OriginalParts, StoreError, Topic, Via,
@@ -289,7 +289,7 @@ fn stored_topic(topic: &Topic) -> (Option<&'static str>, Cow<'_, str>) {
 mod tests {
     use std::time::Duration;
 
-    use weida_bridge::names::syntax::STORED_ADAPTERS;
+    use weida_bridge::message::names::syntax::STORED_ADAPTERS;
     use weida_bridge::{Principal, SessionRef};
 
     use super::*;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span, error};
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::adapter::{
     AnyComponent, AnySpec, ClientSession, ComponentContext, ComponentError, Incident,
     PreparedReload, Reload, Task,
 };
 use weida_bridge::config::Bind;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::status::BrokerStatus;
 use weida_bridge::{BoxFuture, RouteId, TaskScope};
 
 use crate::monitor::ComponentEntry;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use weida_bridge::RouteId;
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::adapter::{
     AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
 };
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::status::BrokerStatus;
 use weida_login::PreparedCredentials;
 
 use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};

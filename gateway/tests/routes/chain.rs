@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use weida_bridge::body::Length;
+use weida_bridge::message::body::Length;
 use weida_bridge::{Envelope, Outcome, Refusal};
 
 use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, with_timeout};

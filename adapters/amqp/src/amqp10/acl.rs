@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
-use weida_bridge::auth::Identity;
+use weida_bridge::access::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
+use weida_bridge::access::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
 use super::codec::Role;

@@ -9,8 +9,8 @@ use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Condition, Flow, Performative};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::body::Length;
 use weida_bridge::engine::RouteSettings;
+use weida_bridge::message::body::Length;
 use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};
 
 use crate::client::{Client, payload};

@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::config::listener::{Config, EgressRoute, IngressRoute, ListenerSettings};
 use weida_amqp::amqp10::{AccessHandle, ListenerMetrics, Server};
-use weida_bridge::acl::AclRule;
-use weida_bridge::auth::Security;
-use weida_bridge::auth::testing::Users;
+use weida_bridge::access::acl::AclRule;
+use weida_bridge::access::auth::Security;
+use weida_bridge::access::auth::testing::Users;
 use weida_bridge::config::testing::section;
 use weida_bridge::config::{AuthMethod, Diagnostics, Time};
 use weida_bridge::{

@@ -11,7 +11,7 @@ use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, ExpiryPolicy, Performative, Role, Source, Target, Value,
 };
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::memory::EgressProbe;
+use weida_bridge::adapter::memory::EgressProbe;
 use weida_bridge::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
 

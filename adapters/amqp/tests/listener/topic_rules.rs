@@ -2,7 +2,7 @@
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState};
-use weida_bridge::names::syntax::AMQP;
+use weida_bridge::message::names::syntax::AMQP;
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Template, Topic, WEIDA};
 
 use crate::client::{Client, message, payload};

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use weida_amqp::amqp10::codec::{Attach, ErrorBody, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::LinkId;
-use weida_bridge::memory::IngressProbe;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 

@@ -6,7 +6,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode, Target};
 use weida_amqp::amqp10::state::Event;
-use weida_bridge::status::BrokerState;
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
 

@@ -14,8 +14,8 @@ use weida_amqp::amqp091::{
 };
 use weida_amqp::metrics::BrokerMetrics;
 use weida_amqp::{AMQP, URLS};
+use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
 use weida_bridge::engine::{DeadLetterTarget, RouteSettings};
-use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
     AckOn, ComponentContext, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Route, RouteId,
     RouteTable, SinkHandle, SourceHandle, Template, Topic,

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::config::{Size, Time};
-use weida_bridge::status::BrokerState;
 use weida_bridge::{AckAction, DropCause, Envelope, MemoryRouteTable, SourceHandle};
 use weida_testkit::eventually;
 

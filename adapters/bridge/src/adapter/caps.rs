@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::auth::PrincipalKind;
+use crate::access::auth::PrincipalKind;
 use crate::config::Bind;
 use crate::engine::Unroutable;
 use crate::{Level, LossDescription, ReservedNames, TopicSyntax};

@@ -305,5 +305,5 @@ pub struct ClientSession {
     /// The time since the client connected, and since it last sent data.
     pub ages: Option<(Duration, Duration)>,
     /// The client's subscription and message counts.
-    pub load: crate::clients::ClientLoad,
+    pub load: crate::adapter::clients::ClientLoad,
 }

@@ -10,10 +10,10 @@ use std::{fmt, io};
 use parking_lot::Mutex;
 use weida_core::Filter;
 
-use crate::auth::Security;
-use crate::clients::ClientRegistry;
+use crate::access::auth::Security;
+use crate::adapter::clients::ClientRegistry;
+use crate::adapter::status::BrokerStatus;
 use crate::metrics::MetricsScope;
-use crate::status::BrokerStatus;
 use crate::{
     GatewayId, Pressure, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle,
     SourceHandle, Store,

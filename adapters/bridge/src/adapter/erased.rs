@@ -16,7 +16,7 @@ use super::{
     ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec, SinkCaps, SourceCaps,
     Subscriptions, Task,
 };
-use crate::acl::{AclRule, StoredPublish};
+use crate::access::acl::{AclRule, StoredPublish};
 use crate::config::{Bind, BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
 use crate::engine::End;
 use crate::{BoxFuture, RouteId};

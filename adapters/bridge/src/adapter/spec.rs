@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Adapter, SinkCaps, SourceCaps};
-use crate::acl::AclRule;
+use crate::access::acl::AclRule;
 use crate::config::{
     Bind, BrokerConfig, Config, IdentitySettings, Limits, ListenerConfig, Section,
 };

@@ -29,6 +29,7 @@
 //! Use a [`Reader`] for structs that share a table, and [`legacy`] for old names.
 
 mod advice;
+pub mod backoff;
 mod de;
 mod diagnostics;
 mod document;

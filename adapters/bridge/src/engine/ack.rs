@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::outcome::Outcome;
+use crate::message::outcome::Outcome;
 
 /// A number that a source chooses to identify a message until it is acknowledged.
 pub type AckTag = u64;

@@ -1,7 +1,7 @@
 //! The counters of a route.
 
+use crate::message::outcome::{DropCause, Outcome};
 use crate::metrics::RetryCause;
-use crate::outcome::{DropCause, Outcome};
 
 /// A snapshot of a route's counters. Every received message is counted in exactly one other
 /// counter:

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use tokio::time::Instant;
 
 use super::settings::DedupSettings;
-use crate::envelope::Envelope;
+use crate::message::envelope::Envelope;
 
 /// Two independently keyed hashes, so that a sender cannot make two IDs collide.
 pub(super) type DedupId = [u64; 2];

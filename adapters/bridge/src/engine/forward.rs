@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 
 use super::state::RouteCore;
 use super::{AckAction, ConnectionState, DeliveryId, Engine, Instant};
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Outcome, Reason};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// A message or notice for the route on shard 0.
 #[derive(Debug)]

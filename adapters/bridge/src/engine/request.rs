@@ -27,8 +27,8 @@ use super::state::{OutcomeClass, PendingMessage, SourceId, action, classify};
 use super::{Engine, RouteEnds};
 use crate::BoxFuture;
 use crate::engine::ack::Ack;
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Outcome};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome};
 
 pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
 

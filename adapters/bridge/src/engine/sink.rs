@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::{ConnectionState, End, RouteEnds};
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Outcome, Reason};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -185,7 +185,7 @@ impl Completer {
     }
 
     /// Asks the source to send its state again, because the destination may have lost it. See
-    /// [`resync`](crate::resync).
+    /// [`resync`](crate::message::resync).
     pub fn request_resync(&self) {
         self.ends.engine().0.resync.request();
     }

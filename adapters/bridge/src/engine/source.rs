@@ -8,14 +8,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::body::Streaming;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Outcome, Reason};
-use crate::resync::ResyncRequests;
+use crate::message::body::Streaming;
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome, Reason};
+use crate::message::resync::ResyncRequests;
 
 /// The suffix of the dead-letter reason for a message that a broker had queued for a route that was
 /// since removed. Replaying such a dead letter sends it through every route whose source matches
@@ -256,7 +256,7 @@ impl SourceHandle {
     }
 
     /// Declares that the source holds state, and returns the requests to send it again. See
-    /// [`resync`](crate::resync).
+    /// [`resync`](crate::message::resync).
     #[must_use]
     pub fn resync_requests(&self) -> ResyncRequests {
         self.ends.engine().0.resync.subscribe()

@@ -52,10 +52,10 @@ use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
 use super::{ConnectionState, Span};
 use crate::engine::ack::{Ack, AckTag};
-use crate::envelope::Envelope;
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{Outcome, Reason};
+use crate::message::route_id::RouteId;
 use crate::metrics::LatencyCounts;
-use crate::outcome::{Outcome, Reason};
-use crate::route_id::RouteId;
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::BoxFuture;
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Reason};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Reason};
 
 /// The spool, dead letters and history of one route.
 ///

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::memory::MemoryRouteStore;
+use crate::adapter::memory::MemoryRouteStore;
 use crate::metrics::RouteState;
 use crate::{Ack, AckAction, DropCause, Refusal, Topic, WEIDA};
 

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tracing::{Instrument, error_span, field};
+use weida_bridge::adapter::status::NOT_CONNECTED;
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
-use weida_bridge::status::NOT_CONNECTED;
 use weida_bridge::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 

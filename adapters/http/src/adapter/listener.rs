@@ -3,13 +3,13 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use weida_bridge::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_bridge::access::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
     SourceCaps, Task,
 };
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
 use weida_bridge::report;
 

@@ -14,7 +14,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
-use weida_bridge::acl::Pattern;
+use weida_bridge::access::acl::Pattern;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
 use weida_core::TraceContext;

@@ -11,9 +11,11 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::acl::{AclClient, Permissions};
-use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError, Registration, Revocation};
-use weida_bridge::clients::{Activity, Client, ClientLoad, ClientRegistration};
+use weida_bridge::access::acl::{AclClient, Permissions};
+use weida_bridge::access::auth::{
+    ClientInfo, Identity, Login, LoginError, Registration, Revocation,
+};
+use weida_bridge::adapter::clients::{Activity, Client, ClientLoad, ClientRegistration};
 use weida_bridge::config::AuthMethod;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Principal, Rejection, SessionRef};

@@ -2,8 +2,8 @@
 
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use weida_bridge::limits::MAX_CONTENT_TYPE_BYTES;
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{Headers, HeadersError};
 
 use crate::codec::{is_framing, percent};

@@ -7,9 +7,9 @@ use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weida_bridge::access::auth::testing::Users;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
-use weida_bridge::auth::testing::Users;
-use weida_bridge::memory::IngressProbe;
 use weida_bridge::{
     Component, DropCause, Headers, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure,
 };

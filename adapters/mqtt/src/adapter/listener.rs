@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 
 use tracing::{error, warn};
-use weida_bridge::acl::StoredPublish;
+use weida_bridge::access::acl::StoredPublish;
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
     Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
     Task, WatchedCounter,
 };
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Diagnostics, KIB, ListenerConfig};
 use weida_bridge::{Adapter, BoxFuture, Component, ComponentContext, Level};
 

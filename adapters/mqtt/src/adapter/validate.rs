@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance};
 use weida_bridge::config::{Diagnostics, Section, format_size};
 use weida_bridge::report;

@@ -5,10 +5,10 @@
 mod response_topics;
 
 pub(crate) use response_topics::ResponseTopics;
-pub(crate) use weida_bridge::acl::AccessDenied;
+pub(crate) use weida_bridge::access::acl::AccessDenied;
 
-use weida_bridge::acl::{self, AclClient, Coverage, Pattern, PublishRate};
-use weida_bridge::auth::Identity;
+use weida_bridge::access::acl::{self, AclClient, Coverage, Pattern, PublishRate};
+use weida_bridge::access::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
 use crate::codec::{TopicFilter, TopicName};

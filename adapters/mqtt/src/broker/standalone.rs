@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida_bridge::ComponentContext;
-use weida_bridge::auth::Admission;
+use weida_bridge::access::auth::Admission;
 
 use crate::config::Limits;
 

@@ -30,7 +30,7 @@ use crate::config::QosCap;
 use crate::routes::client::{PublishDefect, SubscriptionStatus};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_bridge::BoxFuture;
-use weida_bridge::status::ConnectionStatus;
+use weida_bridge::adapter::status::ConnectionStatus;
 use weida_net::{DisconnectKind, OpenConnection};
 
 /// Maximum number of bytes to encode before writing to the socket.

@@ -28,10 +28,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::Process;
+use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
+use weida_bridge::adapter::status::BrokerState;
 use weida_bridge::config::{Count, Time};
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::memory::{EgressProbe, IngressProbe};
-use weida_bridge::status::BrokerState;
 use weida_bridge::{
     AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     MemoryStore, Outcome, RetainPolicy, Route, RouteTable, SourceHandle, Store, Template, Topic,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_bridge::ComponentContext;
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::metrics::{MetricsScope, label};
-use weida_bridge::status::BrokerStatus;
 
 use crate::codec::ReasonCode;
 use crate::metrics::{self, Counter, Traffic};

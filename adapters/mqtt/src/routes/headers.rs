@@ -6,7 +6,7 @@ use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -100,7 +100,7 @@ impl MappedProperties<'_> {
     /// Fills the envelope.
     ///
     /// # Errors
-    /// Fails if the headers exceed [`weida_bridge::limits::MAX_HEADERS_BYTES`].
+    /// Fails if the headers exceed [`weida_bridge::message::limits::MAX_HEADERS_BYTES`].
     pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
         let message = self.message;
         if let Some(lifetime) = message.lifetime() {
@@ -490,7 +490,7 @@ mod tests {
         map_into(&with_properties(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
         let back = from_envelope(&mapped, mapped.received_at).properties;
         assert_eq!(back, with_properties(1000));
-        let too_many = with_properties(weida_bridge::limits::MAX_HEADERS_BYTES);
+        let too_many = with_properties(weida_bridge::message::limits::MAX_HEADERS_BYTES);
         assert!(map_into(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
     }
 

@@ -1,6 +1,6 @@
 //! MQTT topic syntax, reserved topics and reserved header names.
 
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{ReservedNames, Topic, TopicSyntax};
 
 use crate::codec::TopicName;
@@ -15,7 +15,7 @@ use crate::codec::TopicName;
 /// assert_eq!(WEIDA.name_to(&MQTT, "a.%2A.b")?, "a/*/b");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const MQTT: TopicSyntax = weida_bridge::names::syntax::MQTT;
+pub const MQTT: TopicSyntax = weida_bridge::message::names::syntax::MQTT;
 
 /// Topics that a route publishes to only if its topic template contains them literally: the
 /// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::acl::{OnExceed, PublishRate};
+use weida_bridge::access::acl::{OnExceed, PublishRate};
 use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{ConnectionState, MemoryRouteTable, RouteTable};
@@ -309,7 +309,7 @@ async fn exceeding_the_rate_limit_disconnects_if_configured() {
 /// Denies `cmd/#`, and has the route `up`, which removes the first level of `up/#`.
 fn renaming_config() -> Config {
     let mut ingress = crate::common::push_route("up", "up/#");
-    let syntax = &weida_bridge::names::syntax::MQTT;
+    let syntax = &weida_bridge::message::names::syntax::MQTT;
     ingress.route.source_syntax = syntax;
     ingress.route.filters = vec!["up/#".into()];
     ingress.route.topic = weida_bridge::Template::parse("{rest}", syntax).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use weida_bridge::memory::IngressProbe;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{QoS, ReasonCode};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use weida_bridge::auth::Ban;
+use weida_bridge::access::auth::Ban;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};

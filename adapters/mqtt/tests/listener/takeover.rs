@@ -201,7 +201,7 @@ const PUBLISH: &[u8] = b"\x30\x07\x00\x04datax";
 /// waits in the socket, and a subscriber to all topics.
 async fn server_that_reads_slowly() -> (TestServer, Client) {
     let mut config = config();
-    config.acl[0].rate = Some(weida_bridge::acl::PublishRate {
+    config.acl[0].rate = Some(weida_bridge::access::acl::PublishRate {
         messages_per_second: Some(Count::new(5000)),
         ..Default::default()
     });

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::adapter::{ComponentError, ComponentSpec, ProbeResult, RouteEndSpec, RouteSpec};
 use weida_bridge::config::format_size;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::status::BrokerStatus;
 use weida_bridge::{GatewayId, Route};
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -440,7 +440,7 @@ mod tests {
         ] {
             let route = Route {
                 filters: vec!["plant/+/#".to_owned()],
-                source_syntax: &weida_bridge::names::syntax::MQTT,
+                source_syntax: &weida_bridge::message::names::syntax::MQTT,
                 ..Route::new("r".into(), Template::parse(template, &NATS).unwrap())
             };
             assert_eq!(published_subjects(&route), [expected], "{template}");

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Trace, Via};
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};

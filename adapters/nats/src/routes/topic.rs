@@ -1,6 +1,6 @@
 //! NATS subject syntax, reserved subjects and reserved header names.
 
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{ReservedNames, TopicSyntax};
 
 use crate::codec::Subject;
@@ -20,7 +20,7 @@ use crate::config::Target;
 /// assert_eq!(NATS.name_to(&WEIDA, "a.%3E")?, "a.>");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const NATS: TopicSyntax = weida_bridge::names::syntax::NATS;
+pub const NATS: TopicSyntax = weida_bridge::message::names::syntax::NATS;
 
 /// Returns the subjects that a route may publish to only if its subject template spells them out:
 /// the server's APIs, inboxes, and the reply prefixes of service imports and superclusters.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use weida_bridge::memory::{EgressProbe, IngressProbe};
+use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
 use weida_bridge::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Pattern, Route,
     RouteId, Template, Topic, WEIDA,

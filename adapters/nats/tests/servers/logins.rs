@@ -35,7 +35,7 @@ fn nkey(user: &KeyPair) -> String {
     format!("nkey_seed = '{}'", user.seed().unwrap())
 }
 
-fn start(broker: &Table) -> (Fixture, weida_bridge::memory::EgressProbe) {
+fn start(broker: &Table) -> (Fixture, weida_bridge::adapter::memory::EgressProbe) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     (

@@ -52,7 +52,10 @@ async fn pull_without_ack(client: &TestClient, payload: &str) -> async_nats::Mes
     received
 }
 
-fn start(server: &Server, outcome: Outcome) -> (Fixture, weida_bridge::memory::IngressProbe) {
+fn start(
+    server: &Server,
+    outcome: Outcome,
+) -> (Fixture, weida_bridge::adapter::memory::IngressProbe) {
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", outcome);

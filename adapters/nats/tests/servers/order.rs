@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::engine::{Ordering, RouteSettings};
-use weida_bridge::memory::IngressProbe;
 use weida_bridge::{MemoryRouteTable, Outcome, RouteTable};
 use weida_nats::metrics::{NACKED, PUBLISH_ACKS, REDELIVERED};
 use weida_testkit::{TcpRelay, eventually, eventually_some};

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use weida_bridge::memory::{EgressProbe, IngressProbe};
+use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
 use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weida_bridge::memory::IngressProbe;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{DeliveryClass, MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;

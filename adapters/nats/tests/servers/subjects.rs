@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weida_bridge::memory::IngressProbe;
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, WEIDA};
 use weida_nats::metrics::RESERVED_META_REMOVED;

@@ -136,7 +136,7 @@ impl RunningAdapter {
     /// Builds and runs the component. `route_table` must already have its routes.
     pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, route_table: &MemoryRouteTable) -> Self {
         let mut cx = route_table.context();
-        cx.status = weida_bridge::status::BrokerStatus::new(&cx.metrics);
+        cx.status = weida_bridge::adapter::status::BrokerStatus::new(&cx.metrics);
         let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
         let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
         let run = built.unwrap().unwrap().1.run(stop.clone());

@@ -13,7 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida::Trust;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{ComponentError, Peers, PreparedReload, Reload, ReloadPlan, Task};
 use weida_bridge::config::{Bind, Limits};
 use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};

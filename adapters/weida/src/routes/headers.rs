@@ -16,8 +16,8 @@ use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
 use weida_bridge::adapter::RouteSpec;
-use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
     Via, WEIDA,

@@ -1,4 +1,4 @@
-//! Carries the requests of [`weida_bridge::resync`] from a receiving gateway back to the sending
+//! Carries the requests of [`weida_bridge::message::resync`] from a receiving gateway back to the sending
 //! one. `docs/decisions/0046-between-gateways.md` specifies the formats.
 //!
 //! - A pusher sends a *query*: an empty transfer with the number of requests that it knows of. The

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use weida_bridge::adapter::{DeliveryReports, RouteSpec, RouteStats};
-use weida_bridge::body::Streaming;
 use weida_bridge::engine::RouteSettings;
+use weida_bridge::message::body::Streaming;
 use weida_bridge::{ComponentContext, RouteId, RouteTableError, SourceHandle};
 
 /// One configuration of a route with a weida end.

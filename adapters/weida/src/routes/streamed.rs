@@ -6,7 +6,7 @@ use futures_util::stream::try_unfold;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use weida::{IncomingTransfer, OutgoingTransfer};
-use weida_bridge::body::{Body, Length, PROGRESS_TIMEOUT, StreamPermit};
+use weida_bridge::message::body::{Body, Length, PROGRESS_TIMEOUT, StreamPermit};
 use weida_bridge::{DeliveryClass, DropCause};
 
 use crate::routes::headers::max_prefix_bytes;

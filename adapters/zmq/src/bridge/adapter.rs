@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tracing::warn;
 use weida_bridge::WEIDA;
-use weida_bridge::acl::StoredPublish;
+use weida_bridge::access::acl::StoredPublish;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,

@@ -11,11 +11,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_bridge::access::auth::Identity;
 use weida_bridge::adapter::ComponentContext;
-use weida_bridge::auth::Identity;
-use weida_bridge::clients::{Activity, ClientRegistration};
+use weida_bridge::adapter::clients::{Activity, ClientRegistration};
+use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::status::{BrokerState, ConnectionStatus};
 use weida_bridge::{
     Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, RouteId, SessionRef,
     SourceHandle, Untrusted,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::FutureExt;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};

@@ -12,7 +12,7 @@ use http::StatusCode;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::warn;
-use weida_bridge::auth::Security;
+use weida_bridge::access::auth::Security;
 use weida_bridge::config::FilePath;
 use weida_net::UrlError;
 

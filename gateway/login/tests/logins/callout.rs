@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weida_bridge::auth::LoginError;
+use weida_bridge::access::auth::LoginError;
 use weida_bridge::config::AuthMethod::{Http, Password};
 use weida_bridge::config::{Secret, Time};
 use weida_login::{CalloutConfig, CredentialConfig};

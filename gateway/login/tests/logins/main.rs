@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use tokio::task::JoinSet;
-use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError, Security};
+use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
 use weida_bridge::config::{AuthMethod, FilePath};
 use weida_login::{CredentialConfig, Credentials};
 

@@ -1,4 +1,4 @@
-use weida_bridge::auth::LoginError;
+use weida_bridge::access::auth::LoginError;
 use weida_bridge::config::AuthMethod::Password;
 use weida_login::CredentialConfig;
 use weida_login::passwd::{HashScheme, PasswordFile};

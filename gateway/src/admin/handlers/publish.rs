@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::limits::MAX_CONTENT_TYPE_BYTES;
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{Envelope, Principal, SessionRef, Topic};
 
 use super::routes::find;

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     Adapter, AnyAdapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec,
     EndContext, GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
 use weida_bridge::{TopicSyntax, WEIDA};
 

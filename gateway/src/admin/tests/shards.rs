@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::auth::{ClientInfo, Identity};
+use weida_bridge::access::auth::{ClientInfo, Identity};
 use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
 use weida_bridge::{BoxFuture, MemoryStore, Store};
 use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};

@@ -1,6 +1,6 @@
 //! Warns about ACL rules that were written for a gateway that applied only the first matching rule.
 
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::config::Diagnostics;
 use weida_bridge::report;
 

@@ -8,7 +8,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{
     Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report,
 };
@@ -285,7 +285,7 @@ impl<'a> RouteLoader<'a> {
                 retain: options.retain,
                 max_message_bytes,
                 timeout: draft.timeout(),
-                replies: weida_bridge::route::ReplyPolicy::default(),
+                replies: weida_bridge::engine::route::ReplyPolicy::default(),
                 losses: draft.losses(),
             },
             destination: format!("{} {}", to.instance, target.to_json()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weida_bridge::adapter::{GraphNode, RoleKind};
-use weida_bridge::route::{ReplyPolicy, WrittenNames};
+use weida_bridge::engine::route::{ReplyPolicy, WrittenNames};
 
 use super::RouteConfig;
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, info, warn};
 use weida_bridge::ConnectionState;
-use weida_bridge::status::{BrokerState, ConnectionStatus};
+use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
 use weida_net::{BrokerUrl, Disconnect, keep_connected};
 
 use super::{Connection, ConnectionEvent, open};

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use weida_bridge::Component;
+use weida_bridge::adapter::clients::ClientLoad;
 use weida_bridge::adapter::{
     ClientSession, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
-use weida_bridge::clients::ClientLoad;
 use weida_bridge::config::Bind;
 use weida_net::{PreparedTls, ServerTls};
 

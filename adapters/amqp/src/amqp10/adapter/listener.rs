@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use tracing::error;
-use weida_bridge::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_bridge::access::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Streaming, Task,
 };
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::{DeadLetterTarget, Unroutable};
 use weida_bridge::{Adapter, ComponentContext, Level, report};

@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 use weida_bridge::ComponentContext;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
+use weida_bridge::access::auth::Admission;
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::auth::Admission;
 use weida_bridge::config::Limits;
 use weida_net::ServerTls;
 
@@ -205,7 +205,7 @@ fn validate_durable_links(shared: &ListenerShared, termini: &TerminusRegistry) {
 #[cfg(test)]
 mod tests {
     use weida_bridge::MemoryRouteTable;
-    use weida_bridge::auth::testing::Users;
+    use weida_bridge::access::auth::testing::Users;
     use weida_bridge::config::testing::section;
     use weida_bridge::config::{AuthMethod, Diagnostics};
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::RouteSpec;
 use weida_bridge::config::{
     Count, GIB, HOUR, KIB, Limits, ListenerConfig, MIB, SECOND, Size, Time,
 };
-use weida_bridge::names::syntax::{MQTT, NATS};
+use weida_bridge::message::names::syntax::{MQTT, NATS};
 use weida_bridge::{HeaderNames, Route};
 
 use crate::amqp10::termini::TerminusRegistry;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::BoxFuture;
-use weida_bridge::auth::{self, Identity, Permit};
+use weida_bridge::access::auth::{self, Identity, Permit};
 use weida_bridge::config::AuthMethod;
 use weida_bridge::metrics::RefusedCause;
 use weida_net::TlsClient;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError};
+use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError};
 use weida_bridge::config::AuthMethod;
 
 use super::shared::ListenerShared;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
-use weida_bridge::clients::ClientLoad;
+use weida_bridge::adapter::clients::ClientLoad;
 use weida_bridge::{BoxFuture, Outcome, Refusal};
 
 use self::streams::{OutgoingStreams, StreamSteps};

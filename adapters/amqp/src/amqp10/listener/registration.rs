@@ -7,7 +7,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_bridge::SessionRef;
-use weida_bridge::clients::{Activity, Client, ClientLoad, ClientRegistration, ClientRegistry};
+use weida_bridge::adapter::clients::{
+    Activity, Client, ClientLoad, ClientRegistration, ClientRegistry,
+};
 
 /// The driver's handle to its registry entry. It is empty until the client has sent `open`.
 #[derive(Default)]

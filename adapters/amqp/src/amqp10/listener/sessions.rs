@@ -1,5 +1,5 @@
 //! Limits the connections that hold a permission, in total and per principal. All other connections
-//! count against the budgets of the listener's [`Admission`](weida_bridge::auth::Admission).
+//! count against the budgets of the listener's [`Admission`](weida_bridge::access::auth::Admission).
 
 use std::collections::HashMap;
 

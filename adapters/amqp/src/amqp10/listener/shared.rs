@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weida_bridge::acl::AclRule;
-use weida_bridge::auth::{Admission, Identity};
+use weida_bridge::access::acl::AclRule;
+use weida_bridge::access::auth::{Admission, Identity};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{ComponentContext, Rejection};
 

@@ -16,8 +16,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use weida_bridge::envelope::SessionRow;
-use weida_bridge::names::syntax::STORED;
+use weida_bridge::message::envelope::SessionRow;
+use weida_bridge::message::names::syntax::STORED;
 use weida_bridge::store::{KeyRange, key_hash, record};
 use weida_bridge::{
     Envelope, GatewayId, HeaderType, Headers, MessageId, OriginalParts, Principal, StoreError,

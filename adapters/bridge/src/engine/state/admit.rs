@@ -11,8 +11,8 @@ use super::{
 };
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::Overflow;
+use crate::message::outcome::{DropCause, Outcome, Refusal};
 use crate::metrics::RetryCause;
-use crate::outcome::{DropCause, Outcome, Refusal};
 
 /// The admission decision for the first message of a backlog.
 pub(super) enum Admission {

@@ -14,8 +14,8 @@ use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::engine::sink::DeliveryId;
 use crate::engine::store::{DeadLetter, StoreUnavailable};
+use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 use crate::metrics::RetryCause;
-use crate::outcome::{DropCause, Outcome, Reason, Refusal};
 
 /// A message that was in flight at this many connection losses is sent alone.
 pub(super) const SUSPECT_AFTER: u32 = 2;

@@ -8,7 +8,7 @@ use super::complete::SUSPECT_AFTER;
 use super::{Phase, RouteCore, State};
 use crate::engine::breaker::CircuitBreaker;
 use crate::engine::sink::{Delivery, DeliveryId};
-use crate::outcome::Outcome;
+use crate::message::outcome::Outcome;
 
 /// The rate limit permit for the next message, with the time at which it becomes valid. It is
 /// reserved first at the route's limiter, and then at the tenant's.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::RouteCore;
 use super::keys::{KeyState, RetryWait};
 use crate::engine::settings::DeadLetterTarget;
-use crate::outcome::Reason;
+use crate::message::outcome::Reason;
 
 /// How long the first message of a key fails before later ones are sent as probes.
 pub(super) const PROBE_AFTER: Duration = Duration::from_secs(30);

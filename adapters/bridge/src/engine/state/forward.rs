@@ -11,7 +11,7 @@ use super::admit::Admission;
 use super::{Entry, PendingMessage, RouteCore, SourceId, SourceOptions, State};
 use crate::engine::settings::Overflow;
 use crate::engine::{AckAction, ConnectionState, DeliveryId, ForwardedItem};
-use crate::outcome::{DropCause, Outcome, Refusal};
+use crate::message::outcome::{DropCause, Outcome, Refusal};
 
 impl RouteCore {
     pub(super) fn forward_admission(

@@ -14,7 +14,7 @@ use super::keys::{KeyState, WaitCause};
 use super::spool::{MAX_SKIPPED, READ_ROWS};
 use super::{ENTRY_OVERHEAD, Entry, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Overflow};
-use crate::outcome::{DropCause, Outcome};
+use crate::message::outcome::{DropCause, Outcome};
 
 /// How long a message may be undelivered before it is written to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use super::evidence::KeyEvidence;
 use super::order::Overtaking;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
-use crate::outcome::Reason;
+use crate::message::outcome::Reason;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 const REFILL_BELOW: usize = 64;

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::{Entry, RouteCore};
 use crate::engine::settings::Ordering;
-use crate::message_id::MessageId;
-use crate::outcome::Outcome;
+use crate::message::id::MessageId;
+use crate::message::outcome::Outcome;
 
 /// How long a message in flight can defer the confirmations of later ones. A destination that takes
 /// longer is probably waiting for a slow consumer.

@@ -27,8 +27,8 @@ use crate::engine::ack::AckAction;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
-use crate::envelope::Envelope;
-use crate::outcome::{DropCause, Outcome};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome};
 
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(200);

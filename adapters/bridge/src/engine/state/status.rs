@@ -9,8 +9,8 @@ use super::timers::SINK_IDLE;
 use super::{RouteCore, State};
 use crate::engine::ConnectionState;
 use crate::engine::breaker::CircuitBreaker;
+use crate::message::outcome::Reason;
 use crate::metrics::{BreakerState, RouteState};
-use crate::outcome::Reason;
 
 /// How long a route counts as flowing after its last message, and as failing after a failure.
 const RECENT: Duration = Duration::from_secs(10);

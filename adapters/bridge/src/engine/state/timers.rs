@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{Entry, Phase, RouteCore, Source, State};
 use crate::engine::breaker::CircuitBreaker;
 use crate::engine::settings::Overflow;
-use crate::outcome::{DropCause, Outcome};
+use crate::message::outcome::{DropCause, Outcome};
 
 /// The interval of the periodic checks. They run only while the route holds messages.
 pub(super) const TICK: Duration = Duration::from_millis(100);

@@ -5,7 +5,7 @@ mod shard;
 
 use std::net::IpAddr;
 
-use weida_bridge::auth::{AdmitError, Permit};
+use weida_bridge::access::auth::{AdmitError, Permit};
 
 pub(crate) use self::front_end::relay_connection;
 pub(crate) use self::shard::{announce_login, serve_channel};

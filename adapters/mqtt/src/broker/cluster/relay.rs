@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_bridge::ComponentContext;
-use weida_bridge::auth::Admission;
+use weida_bridge::access::auth::Admission;
 use weida_bridge::config::Count;
 
 pub(crate) use self::front_end::FrontEnd;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use tokio::sync::Semaphore;
-use weida_bridge::auth::{Admission, ClientInfo, Identity};
+use weida_bridge::access::auth::{Admission, ClientInfo, Identity};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{ComponentContext, Principal, SessionKey, SessionRef};
 use weida_net::ServerTls;

@@ -17,7 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug};
-use weida_bridge::auth::{AdmitError, Permit};
+use weida_bridge::access::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;

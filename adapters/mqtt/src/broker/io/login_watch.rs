@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tracing::info;
 use weida_bridge::BoxFuture;
-use weida_bridge::auth::{Permit, Registration, Revocation};
+use weida_bridge::access::auth::{Permit, Registration, Revocation};
 use weida_net::CertificateRejected;
 
 use super::context::ServerContext;

@@ -1,7 +1,7 @@
 //! Enforces the publish rate of an ACL rule. A client that exceeds it is paused or disconnected.
 
 use tokio::time::Instant;
-use weida_bridge::acl::{OnExceed, PublishRate};
+use weida_bridge::access::acl::{OnExceed, PublishRate};
 
 use super::token_bucket::TokenBucket;
 

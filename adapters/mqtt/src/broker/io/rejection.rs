@@ -4,7 +4,7 @@ use std::fmt;
 
 use data_encoding::HEXLOWER;
 use tracing::info;
-use weida_bridge::auth::{AdmitError, LoginError, Revocation};
+use weida_bridge::access::auth::{AdmitError, LoginError, Revocation};
 use weida_bridge::metrics::RefusedOp;
 use weida_bridge::{Rejection, Untrusted};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::info;
 use weida_bridge::Untrusted;
-use weida_bridge::auth::Revocation;
+use weida_bridge::access::auth::Revocation;
 use weida_net::CertificateRejected;
 
 use super::context::ServerContext;

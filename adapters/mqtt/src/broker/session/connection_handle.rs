@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::SessionRef;
-use weida_bridge::auth::Identity;
-use weida_bridge::clients::Activity;
+use weida_bridge::access::auth::Identity;
+use weida_bridge::adapter::clients::Activity;
 use weida_net::TlsClient;
 
 use super::{Session, SessionRecord, WillPublisher};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weida_bridge::auth::Identity;
+use weida_bridge::access::auth::Identity;
 use weida_bridge::{Principal, SessionKey, SessionRef};
 
 use super::*;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 use weida_bridge::adapter::ClientSession;
-use weida_bridge::clients::ClientLoad;
+use weida_bridge::adapter::clients::ClientLoad;
 
 use super::{ConnectionHandle, Session};
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use weida_bridge::auth::Identity;
+use weida_bridge::access::auth::Identity;
 use weida_bridge::{Principal, SessionRef};
 
 use super::rows::PublisherRow;

@@ -13,7 +13,7 @@ use super::{BrokerDriver, CloseReason};
 use crate::client::session::ClientSession;
 use crate::codec::{Packet, ReasonCode};
 use crate::state::HeartbeatAction;
-use weida_bridge::status::BrokerState;
+use weida_bridge::adapter::status::BrokerState;
 use weida_net::DisconnectKind;
 
 /// Delay before reconnecting to get a message redelivered that no route accepted.

@@ -1,7 +1,7 @@
 //! Tests of the guarantees in `docs/delivery.md`, with routes that retry, spool and dead-letter.
 
+use weida_bridge::adapter::memory::IngressProbe;
 use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::memory::IngressProbe;
 use weida_bridge::{DropCause, Outcome, SinkHandle};
 
 use super::peer::id;

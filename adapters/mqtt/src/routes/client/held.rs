@@ -1,5 +1,5 @@
 //! The retained values that a broker is known to have, so that a resent value is published only
-//! where it is needed. See [`weida_bridge::resync`].
+//! where it is needed. See [`weida_bridge::message::resync`].
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher as _};

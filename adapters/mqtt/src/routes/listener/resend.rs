@@ -1,5 +1,5 @@
 //! Sends a listener's retained messages through a route again when the route's sink asks for them.
-//! See [`weida_bridge::resync`].
+//! See [`weida_bridge::message::resync`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::access::auth::Security;
+use weida_bridge::access::auth::testing::Users;
 use weida_bridge::adapter::Process;
-use weida_bridge::auth::Security;
-use weida_bridge::auth::testing::Users;
 use weida_bridge::{
     AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::InstanceCaps;
-use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{
     AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Section, files,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_bridge::Route;
-use weida_bridge::acl::AclRule;
+use weida_bridge::access::acl::AclRule;
 use weida_bridge::config::{AuthMethod, Bind, Limits};
 
 use super::OnError;

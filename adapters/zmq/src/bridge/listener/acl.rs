@@ -2,8 +2,10 @@
 
 use std::convert::Infallible;
 
-use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, StoredPublish, UNKNOWN};
-use weida_bridge::auth::Identity;
+use weida_bridge::access::acl::{
+    self, AclClient, AclRule, Coverage, Pattern, StoredPublish, UNKNOWN,
+};
+use weida_bridge::access::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
 /// The start of some topics.

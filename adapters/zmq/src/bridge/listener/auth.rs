@@ -8,7 +8,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use tokio::time::timeout;
 use tracing::info;
-use weida_bridge::auth::{
+use weida_bridge::access::auth::{
     ClientInfo, Identity, Login, LoginError, Permit, Registration, Revocation,
 };
 use weida_bridge::metrics::{RefusedCause, RefusedOp};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_bridge::SessionRef;
-use weida_bridge::clients::{Activity, Client, ClientLoad};
+use weida_bridge::adapter::clients::{Activity, Client, ClientLoad};
 
 use crate::bridge::socket_context::PeerSession;
 use crate::core::PeerKey;

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
-use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{Envelope, Trace};
 
 use super::frames::{FrameError, ParsedMessage};

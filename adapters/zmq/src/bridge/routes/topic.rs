@@ -20,7 +20,7 @@ use weida_core::Filter;
 /// assert_eq!(WEIDA.name_to(&ZEROMQ, "a.%2A")?, "a.*");
 /// # Ok::<(), weida_bridge::NameError>(())
 /// ```
-pub const ZEROMQ: TopicSyntax = weida_bridge::names::syntax::ZEROMQ;
+pub const ZEROMQ: TopicSyntax = weida_bridge::message::names::syntax::ZEROMQ;
 
 /// The character between the segments of a topic frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use weida_bridge::envelope::DeadLetterInfo;
+use weida_bridge::message::envelope::DeadLetterInfo;
 use weida_bridge::{RequestFailure, Topic};
 
 use super::*;

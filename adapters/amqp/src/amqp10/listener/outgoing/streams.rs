@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep, sleep};
-use weida_bridge::body::{Body, Chunks};
+use weida_bridge::message::body::{Body, Chunks};
 use weida_bridge::{Outcome, Refusal};
 
 use super::{OutgoingLinks, PRESETTLED_OUTCOME};

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
-use weida_bridge::body::{Body, Length};
+use weida_bridge::message::body::{Body, Length};
 use weida_bridge::{
     AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Refusal,
     ReservedNames, RouteTableError, SinkHandle,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::body::Streaming;
+use weida_bridge::message::body::Streaming;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, Envelope, RouteTableError};
 use weida_bridge::{DropCause, Outcome, SessionRef, SourceHandle};

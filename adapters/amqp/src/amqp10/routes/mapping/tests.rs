@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use weida_bridge::envelope::DeadLetterInfo;
+use weida_bridge::message::envelope::DeadLetterInfo;
 
 use super::body::ENCODED_CONTENT_TYPE;
 use super::*;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::auth::{AdmitError, Permit};
+use weida_bridge::access::auth::{AdmitError, Permit};
 use weida_bridge::cluster::Channel;
 use weida_net::{CertificateRejected, TlsClient};
 

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span, field, info};
-use weida_bridge::auth::LoginError;
+use weida_bridge::access::auth::LoginError;
 use weida_bridge::cluster::Channel;
 
 use super::super::relay::ShardEnd;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::auth::Admission;
+use weida_bridge::access::auth::Admission;
 use weida_bridge::cluster::{Channel, ShardNetwork, shard_of};
 
 use super::protocol::{ACCEPTED, Action, Request};

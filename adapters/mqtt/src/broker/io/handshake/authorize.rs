@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::Untrusted;
-use weida_bridge::auth::{Identity, Permit, Registration};
+use weida_bridge::access::auth::{Identity, Permit, Registration};
 use weida_net::TlsClient;
 
 use super::super::handler::PublishHandlerFactory;

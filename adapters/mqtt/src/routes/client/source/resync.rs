@@ -1,5 +1,5 @@
 //! Decides what a route does with the retained messages that a broker sends for a subscription (its
-//! *retained set*). See [`weida_bridge::resync`].
+//! *retained set*). See [`weida_bridge::message::resync`].
 
 use std::sync::Arc;
 use std::task::{Context, Wake as _, Waker};

@@ -14,7 +14,7 @@ use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_bridge::body::Length;
+use weida_bridge::message::body::Length;
 use weida_bridge::{DropCause, Outcome};
 
 use super::{IncomingLinks, Settlement};

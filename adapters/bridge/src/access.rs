@@ -1,0 +1,4 @@
+//! Who may connect to a listener ([`auth`]), and what each client may do there ([`acl`]).
+
+pub mod acl;
+pub mod auth;

@@ -1,0 +1,30 @@
+//! Authentication and admission, shared by all listeners.
+//!
+//! A listener takes these steps for each connection:
+//!
+//! | Step | Call | Defends against |
+//! | --- | --- | --- |
+//! | Accept | [`Admission::admit`] | Silent connections that use up the listener's slots |
+//! | Check a password or token | [`Security::login`] | Guessing, and floods of logins |
+//! | Accept the [`Identity`] | [`Security::register`] | Clients that outlast their credentials |
+//! | Look up its [ACL rules](crate::access::acl) | [`Permit::logged_in`] | Clients without any permission |
+
+mod admission;
+mod identity;
+mod login;
+mod principal;
+pub mod scram;
+mod security;
+mod selector;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod throttle;
+
+pub use self::admission::{Admission, AdmitError, Permit};
+pub use self::identity::Identity;
+pub use self::login::{Authenticator, ClientInfo, Login, LoginError, address_group};
+pub use self::principal::{InvalidPrincipal, PrincipalKind, PrincipalPattern};
+pub use self::security::{Registration, Revocation, Security};
+pub use self::selector::{Ban, ClientSelector, InvalidSelector};

@@ -1,0 +1,539 @@
+//! The protocol-independent settings of a route, which both its source and its sink adapter use.
+//! Each adapter defines its protocol-specific settings separately.
+
+mod replies;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::message::envelope::Envelope;
+use crate::message::headers::Headers;
+use crate::message::names::{
+    Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
+};
+use crate::message::outcome::{DropCause, Level};
+use crate::message::route_id::RouteId;
+use crate::message::topic::Topic;
+use crate::message::untrusted::Untrusted;
+
+pub use self::replies::{ReplyPolicy, ReplyRefused, WrittenNames};
+
+/// The settings of a route that its source and its sink need.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// The route's name.
+    pub id: RouteId,
+    /// Whether the route carries requests, whose replies go back to the source.
+    pub is_request: bool,
+    /// The delivery guarantee.
+    pub delivery: DeliveryClass,
+    /// The level that the destination must reach before the source is acknowledged.
+    pub ack_on: AckOn,
+    /// The topic syntax of the source.
+    pub source_syntax: &'static TopicSyntax,
+    /// The source's filters, in its syntax. `{1}` and `{rest}` refer to the wildcards of the first
+    /// one that matches a message.
+    pub filters: Vec<String>,
+    /// The template for a message's name at the destination.
+    pub topic: Template,
+    /// Computes the expressions in `topic`, if it has any, for a message that lacks their values.
+    pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
+    /// The tenant that owns the route.
+    pub tenant: Option<Arc<str>>,
+    /// How MQTT topics map to the names of the other protocol.
+    pub topic_mapping: TopicMapping,
+    /// Whether the sender's login and client ID travel as headers.
+    pub add_client_headers: bool,
+    /// The handling of retained messages.
+    pub retain: RetainPolicy,
+    /// The largest payload, in bytes.
+    pub max_message_bytes: usize,
+    /// How long the delivery of a message may take. Always set on a request route.
+    pub timeout: Option<Duration>,
+    /// The reply addresses that requesters may choose.
+    pub replies: ReplyPolicy,
+    /// The ways in which this configuration can lose messages, for display.
+    pub losses: Vec<LossDescription>,
+}
+
+/// Computes the expressions in a route's name template for a message that entered the route before
+/// the template had them.
+pub trait NameEvaluator: Send + Sync + fmt::Debug {
+    /// Returns the value of every expression, by its text. Values that the message has are kept.
+    ///
+    /// # Errors
+    /// Fails if an expression has no value for this message.
+    fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected>;
+}
+
+/// All evaluators compare equal, because the route's template determines its evaluator.
+impl PartialEq for dyn NameEvaluator {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn NameEvaluator {}
+
+/// How MQTT topics map to the names of another protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TopicMapping {
+    /// Levels map one to one, and reserved characters are percent-encoded.
+    #[default]
+    Reversible,
+    /// The mapping of the MQTT listener in nats-server.
+    NatsServer,
+}
+
+/// The error for a message that has no valid name at the destination.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct NameRejected {
+    /// The cause to reject the message with.
+    pub cause: DropCause,
+    /// A description of the problem.
+    pub reason: String,
+}
+
+impl Route {
+    /// Creates a one-way, at-least-once route from every weida topic, with default settings.
+    #[must_use]
+    pub fn new(id: RouteId, topic: Template) -> Self {
+        Self {
+            id,
+            is_request: false,
+            delivery: DeliveryClass::AtLeastOnce,
+            ack_on: AckOn::Receipt,
+            source_syntax: &WEIDA,
+            filters: vec!["#".to_owned()],
+            topic,
+            name_evaluator: None,
+            tenant: None,
+            topic_mapping: TopicMapping::Reversible,
+            add_client_headers: false,
+            retain: RetainPolicy::default(),
+            max_message_bytes: 1 << 20,
+            timeout: None,
+            replies: ReplyPolicy::default(),
+            losses: Vec::new(),
+        }
+    }
+
+    /// Renders a message's name at the destination.
+    ///
+    /// The result may exceed the 256-byte limit of weida topics.
+    ///
+    /// # Errors
+    /// Fails if the template cannot be rendered, or if the name is in a `reserved` namespace that
+    /// the route's configuration does not spell out.
+    pub fn destination_name(
+        &self,
+        envelope: &Envelope,
+        reserved: &ReservedNames,
+    ) -> Result<String, NameRejected> {
+        let identity;
+        let template = if envelope.topic.is_mapped() {
+            identity = Template::identity(self.topic.syntax());
+            &identity
+        } else {
+            &self.topic
+        };
+        let lacks_value = |text| envelope.name_values.get(text).is_none();
+        let values = match &self.name_evaluator {
+            Some(evaluator) if template.expressions().any(lacks_value) => {
+                Cow::Owned(evaluator.evaluate(envelope)?)
+            }
+            _ => Cow::Borrowed(&envelope.name_values),
+        };
+        let name = self.with_captures(envelope, |captures| {
+            let name = template.render_unbounded(&captures.values(&values))?;
+            let checked = reserved.check(&name, || template.literal_prefix(captures));
+            Ok(checked.map(|()| name))
+        });
+        match name {
+            Ok(Ok(name)) => Ok(name),
+            Ok(Err(error)) => Err(NameRejected {
+                cause: self.reject_reserved(&error),
+                reason: error.to_string(),
+            }),
+            Err(error) => Err(NameRejected {
+                cause: error.cause(),
+                reason: format!("cannot render `{template}`: {error}"),
+            }),
+        }
+    }
+
+    /// Renders another template, such as an ordering key, from the same values as the destination
+    /// name.
+    ///
+    /// # Errors
+    /// See [`Template::render`].
+    pub fn render(&self, template: &Template, envelope: &Envelope) -> Result<String, NameError> {
+        self.with_captures(envelope, |captures| template.render_unbounded(captures))
+    }
+
+    /// Returns the start of a message's destination name that the message cannot influence.
+    #[must_use]
+    pub fn literal_prefix(&self, envelope: &Envelope) -> String {
+        let prefix =
+            self.with_captures(envelope, |captures| Ok(self.topic.literal_prefix(captures)));
+        prefix.unwrap_or_default()
+    }
+
+    /// Returns one prefix of whole segments per filter. Every destination name starts with one of
+    /// them.
+    #[must_use]
+    pub fn destination_prefixes(&self) -> Vec<String> {
+        if self.topic_mapping != TopicMapping::Reversible {
+            return vec![String::new()];
+        }
+        let filters = self.filters.iter().map(String::as_str);
+        let prefix = |filter| {
+            let any_message = Captures::new(self.source_syntax, filter, filter);
+            self.topic.literal_prefix(&any_message)
+        };
+        let no_filter = self.filters.is_empty().then_some("");
+        filters.chain(no_filter).map(prefix).collect()
+    }
+
+    /// Returns whether equal topics always get the same destination name, so that a sink may cache
+    /// it.
+    #[must_use]
+    pub fn name_depends_only_on_topic(&self) -> bool {
+        !self.topic.uses_user() && !self.topic.uses_headers() && self.name_evaluator.is_none()
+    }
+
+    /// Returns whether every message keeps its name, apart from the reversible change of syntax.
+    #[must_use]
+    pub fn keeps_names(&self) -> bool {
+        self.topic.is_identity() && self.topic_mapping == TopicMapping::Reversible
+    }
+
+    /// Returns a message's destination name as a client of the source would write it.
+    pub(crate) fn mapped_name(&self, envelope: &Envelope) -> Option<String> {
+        self.to_source_syntax(&self.destination_name(envelope, &ReservedNames::NONE).ok()?)
+    }
+
+    /// Like [`mapped_name`](Self::mapped_name), with a value for each placeholder that no pattern
+    /// names.
+    pub(crate) fn arbitrary_mapped_name(&self) -> Option<String> {
+        self.to_source_syntax(&replies::fill_placeholders(
+            self.topic.as_str(),
+            |_| "\u{fffd}",
+        ))
+    }
+
+    fn to_source_syntax(&self, name: &str) -> Option<String> {
+        let (source, destination) = (self.source_syntax.unbounded(), self.topic.syntax());
+        if self.topic_mapping == TopicMapping::Reversible {
+            return destination.unbounded().name_to(&source, name).ok();
+        }
+        let weida = WEIDA.unbounded();
+        let name = Topic::new(&WEIDA, destination.unbounded().name_to(&weida, name).ok()?);
+        let name = nats_server_name(&name, &WEIDA).ok()?;
+        weida.name_to(&source, &name).ok()
+    }
+
+    /// Checks the reply address of a request, and logs a refusal.
+    ///
+    /// # Errors
+    /// See [`ReplyPolicy::check`].
+    pub fn check_reply_address(&self, address: &str, name: &str) -> Result<(), ReplyRefused> {
+        self.replies.check(address, name).inspect_err(|error| {
+            warn!(route = %self.id, address = ?Untrusted(address), %error, "request rejected");
+        })
+    }
+
+    fn with_captures<T>(
+        &self,
+        envelope: &Envelope,
+        render: impl FnOnce(&Captures<'_>) -> Result<T, NameError>,
+    ) -> Result<T, NameError> {
+        let topic = &envelope.topic;
+        let (mut syntax, mut name) = (topic.syntax(), Cow::Borrowed(topic.as_str()));
+        if self.topic_mapping == TopicMapping::NatsServer && !topic.is_mapped() {
+            name = Cow::Owned(nats_server_name(topic, self.source_syntax)?);
+            syntax = &WEIDA;
+        }
+        // A stored message may predate an edit of the route's source.
+        let mut filters = self.filters.iter().map(|filter| {
+            if syntax == self.source_syntax {
+                return Cow::Borrowed(filter.as_str());
+            }
+            let translated = self.source_syntax.filter_to(syntax, filter);
+            let all = || syntax.wildcards()[1].unwrap_or_default().to_owned();
+            Cow::Owned(translated.unwrap_or_else(|_| all()))
+        });
+        let last = filters.next_back().unwrap_or_default();
+        let filter = filters.find(|filter| syntax.matches(filter, &name));
+        let filter = filter.unwrap_or(last);
+        let syntax = syntax.unbounded();
+        let captures = Captures::new(&syntax, &filter, &name)
+            .headers(&envelope.headers)
+            .values(&envelope.name_values)
+            .user(envelope.login())
+            .tenant(self.tenant.as_deref());
+        render(&captures)
+    }
+
+    /// Logs that a message was rejected for its name, and returns the cause to drop it with.
+    #[must_use]
+    pub fn reject_reserved(&self, error: &ReservedNameError) -> DropCause {
+        warn!(route = %self.id, %error, "message rejected: destination name is reserved");
+        DropCause::BadName
+    }
+}
+
+/// Translates a topic to weida syntax with the mapping of nats-server's MQTT listener, where `/`
+/// encodes an empty level and `//` a dot. The mapping is applied to topics from MQTT and reversed
+/// for all others.
+fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameError> {
+    let from_mqtt = source.separator() == '/';
+    let name = topic.to_syntax(&WEIDA.unbounded())?;
+    if from_mqtt && topic.syntax() != source {
+        // Earlier builds stored topics after mapping them.
+        return Ok(name);
+    }
+    let mut out = String::with_capacity(name.len() + 8);
+    for (index, segment) in WEIDA.split(&name).enumerate() {
+        if index > 0 {
+            out.push(WEIDA.separator());
+        }
+        if from_mqtt {
+            let mut level = String::new();
+            WEIDA.decode(segment, &mut level);
+            if level.is_empty() {
+                out.push('/');
+            }
+            out.push_str(&level.replace('.', "//"));
+        } else if segment != "/" {
+            WEIDA.encode(&segment.replace("//", "."), &mut out);
+        }
+    }
+    Ok(out)
+}
+
+/// A set of header names. A trailing `*` matches any suffix. Cloning is cheap.
+///
+/// ```
+/// use weida_bridge::HeaderNames;
+///
+/// let names: HeaderNames = ["x-internal-*", "site"].into_iter().collect();
+/// assert!(names.contains("x-internal-id") && names.contains("site"));
+/// assert!(!names.contains("sites"));
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HeaderNames(Arc<[Box<str>]>);
+
+impl HeaderNames {
+    /// Returns whether `name` matches an entry.
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.0
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => name.starts_with(prefix),
+                None => **pattern == *name,
+            })
+    }
+
+    /// Returns whether the set is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl<'a> FromIterator<&'a str> for HeaderNames {
+    fn from_iter<T: IntoIterator<Item = &'a str>>(names: T) -> Self {
+        Self(names.into_iter().map(Box::from).collect())
+    }
+}
+
+/// The messaging pattern of a route's weida source or destination. The first three are
+/// destinations, and the last three are sources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Pattern {
+    /// Publishes to the subscribers of a local path.
+    Publish,
+    /// Pushes to a remote puller.
+    Push,
+    /// Sends requests to a remote replier, and returns the replies to the source.
+    Request,
+    /// Subscribes to a remote publisher.
+    Subscribe,
+    /// Receives from pushers that connect to a local path.
+    Pull,
+    /// Receives requests at a local path, and returns the destination's replies.
+    Reply,
+}
+
+/// The delivery guarantee of a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeliveryClass {
+    /// A message may be lost, but the gateway never resends it.
+    AtMostOnce,
+    /// An acknowledged message is delivered, possibly more than once.
+    AtLeastOnce,
+}
+
+/// The level at which the source of a message is acknowledged.
+///
+/// The first five variants correspond to [`Level`]. `Reply` implies only `Receipt`, so this type is
+/// not ordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum AckOn {
+    /// The message was passed to the transport, or to the queues of a fan-out.
+    Sent,
+    /// The next transport or server confirmed receipt.
+    Receipt,
+    /// The next hop holds the message in memory.
+    Accepted,
+    /// The message is on stable storage, at the next hop or in the gateway's store.
+    Stored,
+    /// The consumer has processed the message.
+    Processed,
+    /// The reply to the request has arrived.
+    Reply,
+}
+
+impl AckOn {
+    /// Returns the required level, or `None` for `Reply`.
+    #[must_use]
+    pub const fn level(self) -> Option<Level> {
+        match self {
+            Self::Sent => Some(Level::Sent),
+            Self::Receipt => Some(Level::Receipt),
+            Self::Accepted => Some(Level::Accepted),
+            Self::Stored => Some(Level::Stored),
+            Self::Processed => Some(Level::Processed),
+            Self::Reply => None,
+        }
+    }
+}
+
+/// The handling of a message that its source marked as retained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum RetainPolicy {
+    /// The message is forwarded with its retain flag.
+    #[default]
+    AsPublished,
+    /// The message is forwarded without its retain flag.
+    Strip,
+    /// The message is not forwarded, and counts as filtered.
+    NeverForward,
+}
+
+/// One way in which a route's configuration can lose messages or metadata. It is only displayed to
+/// operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LossDescription {
+    /// A short name, as listed in the protocol's documentation.
+    pub name: &'static str,
+    /// A phrase that describes the loss and its cause.
+    pub detail: String,
+}
+
+impl LossDescription {
+    /// Creates a description of a loss.
+    #[must_use]
+    pub fn new(name: &'static str, detail: impl Into<String>) -> Self {
+        Self {
+            name,
+            detail: detail.into(),
+        }
+    }
+}
+
+impl fmt::Display for LossDescription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.name, self.detail)
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for DeliveryClass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for AckOn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::names::syntax::MQTT;
+
+    fn name(route: &Route, topic: Topic) -> String {
+        let envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());
+        route
+            .destination_name(&envelope, &ReservedNames::NONE)
+            .unwrap()
+    }
+
+    fn route(from: &'static TopicSyntax, filter: &str, template: &str, to: &TopicSyntax) -> Route {
+        Route {
+            source_syntax: from,
+            filters: vec![filter.to_owned()],
+            ..Route::new("r".into(), Template::parse(template, to).unwrap())
+        }
+    }
+
+    #[test]
+    fn long_topic_is_not_limited_by_the_weida_frame() {
+        let long = "a/".repeat(200) + "b";
+        let to_mqtt = route(&MQTT, "#", "{topic}", &MQTT);
+        assert_eq!(name(&to_mqtt, Topic::new(&MQTT, long.as_str())), long);
+        let to_weida = route(&MQTT, "#", "{topic}", &WEIDA);
+        let mapped = name(&to_weida, Topic::new(&MQTT, long.as_str()));
+        assert_eq!(name(&to_mqtt, Topic::new(&WEIDA, mapped)), long);
+    }
+
+    #[test]
+    fn stored_topic_in_another_syntax_matches_the_translated_filter() {
+        let route = route(&MQTT, "plant/+/#", "site.{1}.{rest}", &WEIDA);
+        assert_eq!(name(&route, Topic::new(&MQTT, "plant/7/t")), "site.7.t");
+        assert_eq!(name(&route, Topic::new(&WEIDA, "plant.7.t")), "site.7.t");
+        assert_eq!(name(&route, Topic::mapped("site.7.t")), "site.7.t");
+    }
+
+    #[test]
+    fn nats_server_mapping_round_trips() {
+        let mut out = route(&MQTT, "#", "{topic}", &WEIDA);
+        let mut back = route(&WEIDA, "#", "{topic}", &MQTT);
+        out.topic_mapping = TopicMapping::NatsServer;
+        back.topic_mapping = TopicMapping::NatsServer;
+        for (mqtt, nats) in [
+            ("foo/bar", "foo.bar"),
+            ("/foo/bar", "/.foo.bar"),
+            ("foo/bar/", "foo.bar./"),
+            ("foo//bar", "foo./.bar"),
+            ("/", "/./"),
+            ("v1.0/x.y", "v1//0.x//y"),
+        ] {
+            assert_eq!(name(&out, Topic::new(&MQTT, mqtt)), nats);
+            assert_eq!(name(&back, Topic::new(&WEIDA, nats)), mqtt);
+        }
+    }
+}

@@ -1,0 +1,691 @@
+//! Templates that build the destination's name for a message.
+//!
+//! A template is a list of segments in the destination's syntax. Literal text is written in that
+//! syntax. Placeholder values are escaped, so they cannot introduce a separator or a wildcard. Only
+//! `{topic}` and `{rest}` expand to several segments.
+
+use std::fmt;
+
+use super::{NameError, TopicSyntax, WEIDA, push_escaped};
+use crate::message::headers::Headers;
+
+/// A placeholder is an expression if it contains one of these variables.
+const EXPRESSION_VARIABLES: [&str; 7] = [
+    "json",
+    "cbor",
+    "payload",
+    "segments",
+    "headers",
+    "content_type",
+    "principal",
+];
+
+/// A parsed name template in the destination's syntax.
+///
+/// | Placeholder | Value |
+/// | --- | --- |
+/// | `{topic}` | all segments of the source name |
+/// | `{1}`, `{2}` … | the segment that the first, second … single-level wildcard matched |
+/// | `{rest}` | the zero or more segments that the multi-level wildcard matched |
+/// | `{meta.NAME}` | the first header of that name |
+/// | `{user}` | the authenticated user name |
+/// | `{tenant}` | the tenant of the session |
+/// | `{json.id}` … | the value of an expression, which the route computes |
+///
+/// `{{` and `}}` are literal braces.
+///
+/// ```
+/// use weida_bridge::message::names::syntax::MQTT;
+/// use weida_bridge::message::names::{Captures, Template, WEIDA};
+///
+/// let template = Template::parse("site.{1}.{rest}", &WEIDA)?;
+/// let name = template.render(&Captures::new(&MQTT, "plant/+/#", "plant/7.1/temp/a"))?;
+/// assert_eq!(name, "site.7%2E1.temp.a");
+/// assert!(Template::parse("site.*", &WEIDA).is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Template {
+    syntax: TopicSyntax,
+    text: Box<str>,
+    segments: Vec<Segment>,
+}
+
+impl Template {
+    /// The maximum number of segments in a template.
+    pub const MAX_SEGMENTS: usize = 64;
+
+    /// Parses a template in the destination's `syntax`.
+    ///
+    /// # Errors
+    /// Fails if the template is malformed, or if its literal text alone makes the name invalid.
+    pub fn parse(text: &str, syntax: &TopicSyntax) -> Result<Self, TemplateError> {
+        let mut parser = Parser {
+            syntax,
+            segments: Vec::new(),
+            parts: Vec::new(),
+            literal: String::new(),
+        };
+        parser.run(text)?;
+        let segments = parser.segments;
+        let template = Self {
+            syntax: *syntax,
+            text: text.into(),
+            segments,
+        };
+        template.check_literals()?;
+        Ok(template)
+    }
+
+    /// Returns the template `{topic}`, which maps the source name to `syntax`.
+    #[must_use]
+    pub fn identity(syntax: &TopicSyntax) -> Self {
+        Self {
+            syntax: *syntax,
+            text: "{topic}".into(),
+            segments: vec![Segment::Topic],
+        }
+    }
+
+    /// Returns whether this is the template `{topic}`.
+    #[must_use]
+    pub fn is_identity(&self) -> bool {
+        matches!(*self.segments, [Segment::Topic])
+    }
+
+    /// Returns the template as it was written.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the syntax of the names that the template builds.
+    #[must_use]
+    pub const fn syntax(&self) -> &TopicSyntax {
+        &self.syntax
+    }
+
+    /// Returns the highest `{n}` in the template, or 0 if it has none.
+    #[must_use]
+    fn highest_capture(&self) -> usize {
+        self.parts()
+            .map(|part| match part {
+                Part::Capture(index) => *index,
+                Part::Literal(_)
+                | Part::Header(_)
+                | Part::Expression(_)
+                | Part::User
+                | Part::Tenant => 0,
+            })
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns whether the template uses `{rest}`.
+    #[must_use]
+    fn uses_rest(&self) -> bool {
+        self.segments
+            .iter()
+            .any(|segment| matches!(segment, Segment::Rest))
+    }
+
+    /// Returns whether the template uses `{user}`, which requires an authenticated client.
+    #[must_use]
+    pub fn uses_user(&self) -> bool {
+        self.parts().any(|part| matches!(part, Part::User))
+    }
+
+    /// Returns whether the template reads a header.
+    #[must_use]
+    pub fn uses_headers(&self) -> bool {
+        self.parts().any(|part| matches!(part, Part::Header(_)))
+    }
+
+    /// Returns the text of each placeholder that is an expression.
+    pub fn expressions(&self) -> impl Iterator<Item = &str> {
+        self.parts().filter_map(|part| match part {
+            Part::Expression(text) => Some(&**text),
+            _ => None,
+        })
+    }
+
+    /// Returns whether the template uses `{tenant}`.
+    #[must_use]
+    pub fn uses_tenant(&self) -> bool {
+        self.parts().any(|part| matches!(part, Part::Tenant))
+    }
+
+    /// Returns whether every message gets the same name.
+    #[must_use]
+    pub fn is_static(&self) -> bool {
+        self.segments.iter().all(Segment::is_literal)
+    }
+
+    /// Checks the placeholders against the filter of the route's source.
+    ///
+    /// # Errors
+    /// Returns [`TemplateError::NoSuchCapture`] or [`TemplateError::NoRest`] if the filter lacks a
+    /// wildcard that the template uses.
+    pub fn check_source(&self, source: &TopicSyntax, filter: &str) -> Result<(), TemplateError> {
+        let wildcards = source
+            .split(filter)
+            .filter(|segment| source.single_level == Some(*segment))
+            .count();
+        let has_rest = source
+            .split(filter)
+            .next_back()
+            .is_some_and(|last| source.multi_level == Some(last))
+            || (filter.is_empty() && source.empty_filter_is_all);
+        let highest = self.highest_capture();
+        if highest > wildcards {
+            return Err(TemplateError::NoSuchCapture {
+                index: highest,
+                wildcards,
+            });
+        }
+        if self.uses_rest() && !has_rest {
+            return Err(TemplateError::NoRest);
+        }
+        Ok(())
+    }
+
+    /// Builds the name for one message.
+    ///
+    /// # Errors
+    /// Fails like [`TopicSyntax::name_to`]. Also returns [`NameError::Missing`] if the message has
+    /// no value for a placeholder, and [`NameError::Empty`] if the result has no segments.
+    pub fn render(&self, captures: &Captures<'_>) -> Result<String, NameError> {
+        self.render_within(&self.syntax, captures)
+    }
+
+    /// Like [`render`](Self::render), but without the length limit of weida topics, which applies
+    /// only to the hop to a plain weida peer.
+    pub(crate) fn render_unbounded(&self, captures: &Captures<'_>) -> Result<String, NameError> {
+        if self.syntax == WEIDA {
+            self.render_within(&WEIDA.max_bytes(u16::MAX.into()), captures)
+        } else {
+            self.render(captures)
+        }
+    }
+
+    fn render_within(
+        &self,
+        limits: &TopicSyntax,
+        captures: &Captures<'_>,
+    ) -> Result<String, NameError> {
+        if self.is_identity() {
+            return captures.source.name_to(limits, captures.name);
+        }
+        captures.source.check_name(captures.name)?;
+        let mut out = String::with_capacity(self.text.len() + captures.name.len());
+        let mut segments = 0usize;
+        let mut decoded = String::new();
+        for segment in &self.segments {
+            match segment {
+                Segment::Topic => self.push_all(captures, captures.name, &mut out, &mut segments),
+                Segment::Rest => {
+                    if let Some(rest) = captures.rest()? {
+                        self.push_all(captures, rest, &mut out, &mut segments);
+                    }
+                }
+                Segment::Parts(parts) => {
+                    decoded.clear();
+                    for part in parts {
+                        part.append(captures, &mut decoded)?;
+                    }
+                    self.separate(&mut out, &mut segments);
+                    match decoded.as_bytes() {
+                        // `encode` keeps a wildcard that is plain text in a name, as in a routing
+                        // key. A payload must not produce even that.
+                        [byte]
+                            if self.syntax.wildcards().contains(&Some(&*decoded))
+                                && parts.iter().any(|part| matches!(part, Part::Expression(_))) =>
+                        {
+                            push_escaped(*byte, &mut out);
+                        }
+                        _ => self.syntax.encode(&decoded, &mut out),
+                    }
+                }
+            }
+        }
+        if segments == 0 {
+            return Err(NameError::Empty);
+        }
+        limits.check_result(&out)?;
+        Ok(out)
+    }
+
+    /// Returns the start of the rendered name that the route's configuration fixes, as whole
+    /// segments that each end in a separator.
+    ///
+    /// These are the template's leading literal segments. If `{topic}` comes next and the message
+    /// matches the source filter, the filter's leading literal segments follow.
+    #[must_use]
+    pub fn literal_prefix(&self, captures: &Captures<'_>) -> String {
+        let Captures {
+            source,
+            filter,
+            name,
+            ..
+        } = *captures;
+        let mut prefix = String::new();
+        for segment in &self.segments {
+            match segment {
+                Segment::Parts(parts) => match &**parts {
+                    [] => self.syntax.encode("", &mut prefix),
+                    [Part::Literal(text)] => self.syntax.encode(text, &mut prefix),
+                    _ => break,
+                },
+                Segment::Topic if !filter.is_empty() && source.matches(filter, name) => {
+                    let is_literal = |text: &&str| {
+                        source.single_level != Some(*text) && source.multi_level != Some(*text)
+                    };
+                    for text in source.split(filter).take_while(is_literal) {
+                        source.map_segment(&self.syntax, text, &mut prefix);
+                        prefix.push(self.syntax.separator());
+                    }
+                    break;
+                }
+                Segment::Topic | Segment::Rest => break,
+            }
+            prefix.push(self.syntax.separator());
+        }
+        prefix
+    }
+
+    fn push_all(
+        &self,
+        captures: &Captures<'_>,
+        name: &str,
+        out: &mut String,
+        segments: &mut usize,
+    ) {
+        for segment in captures.source.split(name) {
+            self.separate(out, segments);
+            captures.source.map_segment(&self.syntax, segment, out);
+        }
+    }
+
+    fn separate(&self, out: &mut String, segments: &mut usize) {
+        if *segments > 0 {
+            out.push(self.syntax.separator());
+        }
+        *segments += 1;
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &Part> {
+        self.segments.iter().flat_map(|segment| match segment {
+            Segment::Parts(parts) => &**parts,
+            Segment::Topic | Segment::Rest => &[],
+        })
+    }
+
+    fn check_literals(&self) -> Result<(), TemplateError> {
+        let mut encoded = String::new();
+        for (at, segment) in self.segments.iter().enumerate() {
+            if at > 0 {
+                encoded.push(self.syntax.separator());
+            }
+            if let Segment::Parts(parts) = segment {
+                let mut decoded = String::new();
+                for part in parts {
+                    if let Part::Literal(text) = part {
+                        decoded.push_str(text);
+                    }
+                }
+                self.syntax.encode(&decoded, &mut encoded);
+            }
+        }
+        if self.is_static() || encoded.len() > self.syntax.max_bytes {
+            self.syntax
+                .check_result(&encoded)
+                .map_err(TemplateError::Name)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Template {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// The values for a template's placeholders: a message's name, the filter that it matched, its
+/// headers and its sender.
+#[derive(Debug, Clone, Copy)]
+pub struct Captures<'a> {
+    source: &'a TopicSyntax,
+    filter: &'a str,
+    name: &'a str,
+    headers: Option<&'a Headers>,
+    values: Option<&'a Headers>,
+    user: Option<&'a str>,
+    tenant: Option<&'a str>,
+}
+
+impl<'a> Captures<'a> {
+    /// Creates captures for a `name` in the `source` syntax and the `filter` that matched it.
+    #[must_use]
+    pub const fn new(source: &'a TopicSyntax, filter: &'a str, name: &'a str) -> Self {
+        Self {
+            source,
+            filter,
+            name,
+            headers: None,
+            values: None,
+            user: None,
+            tenant: None,
+        }
+    }
+
+    /// Adds the headers that `{meta.NAME}` reads.
+    #[must_use]
+    pub const fn headers(mut self, headers: &'a Headers) -> Self {
+        self.headers = Some(headers);
+        self
+    }
+
+    /// Adds the values of the template's expressions, by their text.
+    #[must_use]
+    pub const fn values(mut self, values: &'a Headers) -> Self {
+        self.values = Some(values);
+        self
+    }
+
+    /// Adds the authenticated user name. Never pass a client ID, which is not authenticated.
+    #[must_use]
+    pub const fn user(mut self, user: Option<&'a str>) -> Self {
+        self.user = user;
+        self
+    }
+
+    /// Adds the tenant.
+    #[must_use]
+    pub const fn tenant(mut self, tenant: Option<&'a str>) -> Self {
+        self.tenant = tenant;
+        self
+    }
+
+    /// Appends the decoded segment that the `index`-th single-level wildcard matched, counted
+    /// from 1.
+    fn single_level_match(&self, index: usize, out: &mut String) -> Result<(), NameError> {
+        let wildcard = self
+            .source
+            .single_level
+            .ok_or(NameError::Missing { placeholder: "n" })?;
+        let mut seen = 0;
+        for (pattern, segment) in self
+            .source
+            .split(self.filter)
+            .zip(self.source.split(self.name))
+        {
+            if pattern == wildcard {
+                seen += 1;
+                if seen == index {
+                    self.source.decode(segment, out);
+                    return Ok(());
+                }
+            }
+        }
+        Err(NameError::Missing { placeholder: "n" })
+    }
+
+    /// Returns the text that the multi-level wildcard matched, or `None` if it matched no segment.
+    fn rest(&self) -> Result<Option<&'a str>, NameError> {
+        if self.filter.is_empty() && self.source.empty_filter_is_all {
+            return Ok(Some(self.name));
+        }
+        let before = self.source.split(self.filter).count() - 1;
+        if self.source.multi_level.is_none()
+            || self.source.split(self.filter).next_back() != self.source.multi_level
+        {
+            return Err(NameError::Missing {
+                placeholder: "rest",
+            });
+        }
+        let mut left = self.name;
+        for at in 0..before {
+            match left.find(self.source.separator()) {
+                Some(end) => left = &left[end + 1..],
+                None if at + 1 == before => return Ok(None),
+                None => {
+                    return Err(NameError::Missing {
+                        placeholder: "rest",
+                    });
+                }
+            }
+        }
+        Ok(Some(left))
+    }
+}
+
+/// The error for an invalid template.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TemplateError {
+    /// `{` without `}`, or `}` without `{`.
+    #[error("unmatched brace at byte {at}")]
+    Brace {
+        /// Byte offset in the template.
+        at: usize,
+    },
+    /// An unknown placeholder.
+    #[error("unknown placeholder {{{word}}}")]
+    Unknown {
+        /// The text between the braces.
+        word: String,
+    },
+    /// `{topic}` or `{rest}` shares a segment with other text.
+    #[error(
+        "{{{word}}} can expand to several segments, so it cannot share a segment with other text"
+    )]
+    NotAlone {
+        /// The placeholder.
+        word: &'static str,
+    },
+    /// Literal text contains a wildcard or a reserved byte.
+    #[error("segment {segment:?} contains a wildcard or a character that is not allowed in a name")]
+    Literal {
+        /// The segment as written.
+        segment: String,
+    },
+    /// More segments than [`Template::MAX_SEGMENTS`].
+    #[error("the template has more than {max} segments")]
+    TooManySegments {
+        /// The limit.
+        max: usize,
+    },
+    /// The literal text alone makes the name invalid.
+    #[error("the template does not produce a valid name")]
+    Name(#[source] NameError),
+    /// The source filter has too few single-level wildcards for `{n}`.
+    #[error(
+        "the template uses {{{index}}}, but the source filter has {wildcards} single-level \
+         wildcard(s)"
+    )]
+    NoSuchCapture {
+        /// The placeholder's number.
+        index: usize,
+        /// The number of single-level wildcards in the filter.
+        wildcards: usize,
+    },
+    /// The template uses `{rest}`, but the source filter has no multi-level wildcard.
+    #[error(
+        "the template uses {{rest}}, but the source filter does not end in a multi-level wildcard"
+    )]
+    NoRest,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Segment {
+    Topic,
+    Rest,
+    Parts(Vec<Part>),
+}
+
+impl Segment {
+    fn is_literal(&self) -> bool {
+        match self {
+            Self::Parts(parts) => parts.iter().all(|part| matches!(part, Part::Literal(_))),
+            Self::Topic | Self::Rest => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Part {
+    /// Literal text in decoded form.
+    Literal(Box<str>),
+    Capture(usize),
+    Header(Box<str>),
+    Expression(Box<str>),
+    User,
+    Tenant,
+}
+
+impl Part {
+    fn append(&self, captures: &Captures<'_>, out: &mut String) -> Result<(), NameError> {
+        let missing = |placeholder| move || NameError::Missing { placeholder };
+        match self {
+            Self::Literal(text) => out.push_str(text),
+            Self::Capture(index) => captures.single_level_match(*index, out)?,
+            Self::Header(name) => {
+                let value = captures.headers.and_then(|headers| headers.get(name));
+                out.push_str(value.ok_or_else(missing("meta"))?);
+            }
+            Self::Expression(text) => {
+                let value = captures.values.and_then(|values| values.get(text));
+                out.push_str(value.ok_or_else(missing("expression"))?);
+            }
+            Self::User => out.push_str(captures.user.ok_or_else(missing("user"))?),
+            Self::Tenant => out.push_str(captures.tenant.ok_or_else(missing("tenant"))?),
+        }
+        Ok(())
+    }
+}
+
+fn is_expression(placeholder: &str) -> bool {
+    let mut words = placeholder.split(|char: char| !char.is_ascii_alphanumeric() && char != '_');
+    !placeholder.contains('{') && words.any(|word| EXPRESSION_VARIABLES.contains(&word))
+}
+
+/// Splits a template into segments. `parts` and `literal` hold the current segment.
+struct Parser<'s> {
+    syntax: &'s TopicSyntax,
+    segments: Vec<Segment>,
+    parts: Vec<RawPart>,
+    literal: String,
+}
+
+enum RawPart {
+    Literal(String),
+    Value(Part),
+    MultiSegment(&'static str, Segment),
+}
+
+impl Parser<'_> {
+    fn run(&mut self, text: &str) -> Result<(), TemplateError> {
+        let mut chars = text.char_indices().peekable();
+        while let Some((at, char)) = chars.next() {
+            match char {
+                '{' | '}' if chars.peek().is_some_and(|(_, next)| *next == char) => {
+                    chars.next();
+                    self.literal.push(char);
+                }
+                '{' => {
+                    let end = text[at..].find('}').ok_or(TemplateError::Brace { at })? + at;
+                    self.placeholder(&text[at + 1..end])?;
+                    while chars.next_if(|(next, _)| *next <= end).is_some() {}
+                }
+                '}' => return Err(TemplateError::Brace { at }),
+                char if char == self.syntax.separator() => self.end_segment()?,
+                char => self.literal.push(char),
+            }
+        }
+        self.end_segment()
+    }
+
+    fn placeholder(&mut self, word: &str) -> Result<(), TemplateError> {
+        self.end_literal();
+        let unknown = || TemplateError::Unknown {
+            word: word.to_owned(),
+        };
+        let part = match word {
+            "topic" => RawPart::MultiSegment("topic", Segment::Topic),
+            "rest" => RawPart::MultiSegment("rest", Segment::Rest),
+            "user" => RawPart::Value(Part::User),
+            "tenant" => RawPart::Value(Part::Tenant),
+            _ => match word.strip_prefix("meta.") {
+                Some(name) if !name.is_empty() && !name.contains('{') => {
+                    RawPart::Value(Part::Header(name.into()))
+                }
+                Some(_) => return Err(unknown()),
+                None if is_expression(word) => RawPart::Value(Part::Expression(word.into())),
+                None => {
+                    let plain =
+                        word.bytes().all(|byte| byte.is_ascii_digit()) && !word.starts_with('0');
+                    let index = word
+                        .parse::<usize>()
+                        .ok()
+                        .filter(|_| plain)
+                        .ok_or_else(unknown)?;
+                    RawPart::Value(Part::Capture(index))
+                }
+            },
+        };
+        self.parts.push(part);
+        Ok(())
+    }
+
+    fn end_literal(&mut self) {
+        if !self.literal.is_empty() {
+            self.parts
+                .push(RawPart::Literal(std::mem::take(&mut self.literal)));
+        }
+    }
+
+    fn end_segment(&mut self) -> Result<(), TemplateError> {
+        self.end_literal();
+        if self.segments.len() >= Template::MAX_SEGMENTS {
+            return Err(TemplateError::TooManySegments {
+                max: Template::MAX_SEGMENTS,
+            });
+        }
+        let raw = std::mem::take(&mut self.parts);
+        let alone = raw.len() <= 1;
+        let mut parts = Vec::with_capacity(raw.len());
+        for part in raw {
+            match part {
+                RawPart::MultiSegment(_, segment) if alone => {
+                    self.segments.push(segment);
+                    return Ok(());
+                }
+                RawPart::MultiSegment(word, _) => return Err(TemplateError::NotAlone { word }),
+                RawPart::Value(part) => parts.push(part),
+                RawPart::Literal(text) => {
+                    parts.push(Part::Literal(self.decode_literal(text, alone)?))
+                }
+            }
+        }
+        self.segments.push(Segment::Parts(parts));
+        Ok(())
+    }
+
+    fn decode_literal(&self, text: String, whole: bool) -> Result<Box<str>, TemplateError> {
+        let syntax = self.syntax;
+        let wildcard = whole
+            && (syntax.single_level == Some(text.as_str())
+                || syntax.multi_level == Some(text.as_str()));
+        if wildcard || text.bytes().any(|byte| syntax.is_reserved(byte)) {
+            return Err(TemplateError::Literal { segment: text });
+        }
+        let mut decoded = String::with_capacity(text.len());
+        if whole {
+            syntax.decode(&text, &mut decoded);
+        } else {
+            syntax.decode_part(&text, false, &mut decoded);
+        }
+        Ok(decoded.into())
+    }
+}

@@ -1,0 +1,95 @@
+//! Header names that only a gateway may set. They are removed from incoming messages.
+//!
+//! Names are matched by prefix, ignoring case.
+//!
+//! | Prefix | Content | From other protocols | From a weida peer |
+//! | --- | --- | --- | --- |
+//! | `weida-`, `x-weida-` | peer identity, loop marker, errors | removed | removed |
+//! | `gateway.` | client details for weida peers | removed | removed |
+//! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
+//! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
+//!
+//! The loop marker (the list of gateways that a message has passed) is accepted from brokers and
+//! authenticated weida peers, whose adapters extract it before they call [`is_reserved`]. It is
+//! never accepted from other clients, which could use it to keep a message out of a route.
+
+/// The direction in which a message travels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeaderDirection {
+    /// From another protocol toward weida.
+    Weida,
+    /// From a weida peer toward another protocol.
+    External,
+}
+
+/// Prefixes that are reserved in both directions.
+const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
+/// Prefixes of protocol-specific fields.
+const PROTOCOL_PREFIXES: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
+
+/// Returns whether a header of this name must be removed from a message that travels in the given
+/// direction.
+///
+/// ```
+/// use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
+///
+/// assert!(is_reserved("gateway.principal", HeaderDirection::External));
+/// assert!(is_reserved("mqtt.retain", HeaderDirection::Weida));
+/// assert!(!is_reserved("mqtt.retain", HeaderDirection::External));
+/// ```
+#[must_use]
+pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
+    starts_with_one_of(name, &GATEWAY_PREFIXES)
+        || (direction == HeaderDirection::Weida && is_protocol_field(name))
+}
+
+/// Returns whether `name` is a protocol-specific field, which only that protocol's adapter
+/// restores.
+#[must_use]
+pub fn is_protocol_field(name: &str) -> bool {
+    starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == crate::message::resync::HEADER
+}
+
+fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| {
+        name.get(..prefix.len())
+            .is_some_and(|head| head.eq_ignore_ascii_case(prefix))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_names_by_direction() {
+        for name in [
+            "weida-peer",
+            "Weida-Peer",
+            "X-WEIDA-via",
+            "weida-",
+            "gateway.principal",
+            "GATEWAY.x",
+        ] {
+            assert!(is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(is_reserved(name, HeaderDirection::External), "{name}");
+        }
+        for name in ["mqtt.retain", "AMQP.x", "nats.y", "Zmq.routing-id"] {
+            assert!(is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(!is_reserved(name, HeaderDirection::External), "{name}");
+        }
+        for name in [
+            "site",
+            "weida",
+            "weid\u{e4}-peer",
+            "mqtt",
+            "gateway",
+            "x-other",
+            "x-weida",
+            "traceparent",
+        ] {
+            assert!(!is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(!is_reserved(name, HeaderDirection::External), "{name}");
+        }
+    }
+}
