@@ -6,6 +6,7 @@ mod citations;
 mod deployment;
 mod graph;
 mod modules;
+mod size;
 mod sources;
 
 use std::path::{Path, PathBuf};

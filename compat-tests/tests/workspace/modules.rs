@@ -27,7 +27,7 @@ fn first_segments(paths: &str) -> Vec<&str> {
 }
 
 /// Returns the code of a file without its comments and its test module.
-fn product_code(path: &str) -> String {
+pub(crate) fn product_code(path: &str) -> String {
     let text = read(path);
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let is_code = |line: &&str| !line.trim_start().starts_with("//");
@@ -35,7 +35,7 @@ fn product_code(path: &str) -> String {
 }
 
 /// Returns the `src` directory of every library in the workspace.
-fn libraries() -> Vec<String> {
+pub(crate) fn libraries() -> Vec<String> {
     let source_directory = |package: &&Package| {
         let path = package.manifest_path.with_file_name("src");
         path.strip_prefix(&metadata().workspace_root)
