@@ -9,5 +9,7 @@ mod logs;
 mod operators;
 mod queues;
 mod reserved;
+#[cfg(not(feature = "cluster"))]
+mod standalone;
 mod storage;
 mod store_commands;
