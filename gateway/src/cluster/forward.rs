@@ -131,7 +131,7 @@ impl RouteHandle {
             let Some(orphan) = local.wait_for_orphan().await else {
                 return;
             };
-            orphan.send_spool(self.ends()).await;
+            stored::send_spool(&orphan, self.ends()).await;
             self.engine().set_paused(false);
             orphan.send_dead_letters(&self).await;
             let spooled = local.engine.counters().spooled;

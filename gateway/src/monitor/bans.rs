@@ -63,6 +63,7 @@ enum Location {
     Nowhere,
     Store(Arc<dyn Store>),
     /// The store has moved to another gateway.
+    #[cfg(feature = "cluster")]
     Moved,
 }
 
@@ -181,6 +182,7 @@ impl BanList {
         match self.location.lock().clone() {
             Location::Nowhere => Ok(None),
             Location::Store(store) => Ok(Some(store)),
+            #[cfg(feature = "cluster")]
             Location::Moved => Err(BanError::Moved),
         }
     }

@@ -3,6 +3,7 @@
 //! They stay open while the process restarts, so that no client is refused.
 
 use std::collections::BTreeMap;
+#[cfg(feature = "cluster")]
 use std::io;
 
 use listenfd::ListenFd;
@@ -36,6 +37,7 @@ impl Sockets {
     }
 
     /// Returns duplicates of the sockets.
+    #[cfg(feature = "cluster")]
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         let duplicates = self.0.iter().map(|(name, socket)| {
             let duplicate = match socket {

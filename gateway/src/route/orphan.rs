@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
-use weida_bridge::engine::{RouteEnds, RouteStore as _};
-use weida_bridge::{AckAction, DropCause, Outcome, RouteId, SourceHandle};
+use weida_bridge::RouteId;
+use weida_bridge::engine::RouteStore as _;
 
 use super::RouteShared;
 use crate::storage::{RouteStorage, SpoolPage};
@@ -49,6 +49,7 @@ impl RouteShared {
         let _: bool = changes.wait_for(|is_stopped| *is_stopped).await.is_ok();
     }
 
+    #[cfg(feature = "cluster")]
     pub(crate) async fn wait_until_running(&self) {
         let mut changes = self.is_stopped.subscribe();
         let _: bool = changes.wait_for(|is_stopped| !is_stopped).await.is_ok();
@@ -105,21 +106,8 @@ impl Orphan {
         }
     }
 
-    /// Sends the spooled messages through `ends`.
-    pub(crate) async fn send_spool(&self, ends: &RouteEnds) {
-        let (mut source, mut from) = (ends.replay_source(), 0);
-        while let Some(mut page) = self.next_page(&mut from).await {
-            send(&mut page, &self.storage, &mut source).await;
-            if page.is_empty() {
-                break;
-            }
-            self.remove(&page).await;
-        }
-        self.forget_damaged().await;
-    }
-
     /// Reads the rows that start at `from`, unless a reload has started the route again.
-    async fn next_page(&self, from: &mut u64) -> Option<SpoolPage> {
+    pub(crate) async fn next_page(&self, from: &mut u64) -> Option<SpoolPage> {
         let page = self.storage.read_spool_page(*from, PAGE_ROWS, PAGE_BYTES);
         let page = page.await.ok()?;
         *from = page.last()?.0 + 1;
@@ -127,41 +115,18 @@ impl Orphan {
     }
 
     /// Resets the count of an empty spool, which still includes the rows that were quarantined.
-    pub(super) async fn forget_damaged(&self) {
+    pub(crate) async fn forget_damaged(&self) {
         let first = self.storage.read_spool_page(0, 1, 1).await;
         if first.is_ok_and(|page| page.is_empty()) && self.route.is_stopped() {
             self.route.engine.forget_spooled(u64::MAX, u64::MAX);
         }
     }
 
-    async fn remove(&self, page: &SpoolPage) {
+    pub(crate) async fn remove(&self, page: &SpoolPage) {
         let bytes = page.iter().map(|(_, row)| row.spooled_bytes() as u64).sum();
         let numbers = page.iter().map(|(number, _)| *number).collect();
         // This fails only for a route without a spool, which has no rows.
         let _: Result<(), _> = self.storage.remove(numbers).await;
         self.route.engine.forget_spooled(page.len() as u64, bytes);
     }
-}
-
-/// Sends a page, and keeps in it only the rows that have moved or expired.
-async fn send(page: &mut SpoolPage, storage: &RouteStorage, source: &mut SourceHandle) {
-    for (number, row) in &*page {
-        if let Some(envelope) = storage.envelope(row.clone()) {
-            source.push(Some(*number), envelope.into_original());
-        }
-    }
-    let mut acks = Vec::new();
-    while source.outstanding() > 0 {
-        source.acks(&mut acks).await;
-    }
-    acks.retain(|ack| match ack.outcome {
-        Outcome::Expired | Outcome::Dropped(DropCause::Expired) => true,
-        // A route acknowledges these if its policy allows the loss.
-        Outcome::Dropped(_) | Outcome::Indeterminate | Outcome::Published { copies: 0, .. } => {
-            false
-        }
-        _ => ack.action == AckAction::Acknowledge,
-    });
-    acks.sort_unstable_by_key(|ack| ack.tag);
-    page.retain(|(number, _)| acks.binary_search_by_key(number, |ack| ack.tag).is_ok());
 }

@@ -268,6 +268,7 @@ struct Entry {
     deadline: Option<Instant>,
     span: Option<Box<dyn Span>>,
     /// In a forwarding engine, the outcome that the source's adapter has decided.
+    #[cfg(feature = "cluster")]
     verdict: Option<Box<(Outcome, Reason)>>,
     /// In a forwarding engine, whether the message comes from a replay source.
     #[cfg(feature = "cluster")]
@@ -600,6 +601,7 @@ impl RouteCore {
             clock: self.clock.elapsed,
             deadline,
             span: message.span,
+            #[cfg(feature = "cluster")]
             verdict: None,
             #[cfg(feature = "cluster")]
             is_replay: false,

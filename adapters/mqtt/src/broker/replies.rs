@@ -11,7 +11,9 @@ use tokio::sync::oneshot;
 use weida_bridge::GatewayId;
 
 use crate::broker::io::{PublishRejection, PublishVerdict};
-use crate::codec::{MessageProperties, Publish, ReasonCode, TopicName};
+#[cfg(feature = "cluster")]
+use crate::codec::MessageProperties;
+use crate::codec::{Publish, ReasonCode, TopicName};
 use crate::metrics::{Counter, RejectionCause};
 
 /// The pending requests of one listener group. Each route limits the number of its own requests.

@@ -133,6 +133,7 @@ impl fmt::Display for PacketType {
 }
 
 /// Returns the first packet in `bytes` without decoding it, if it is complete.
+#[cfg(feature = "cluster")]
 pub(crate) fn complete_packet(bytes: &[u8]) -> Option<&[u8]> {
     let (body_bytes, length_bytes) = super::varint::decode(bytes.get(1..)?).ok()??;
     bytes.get(..=length_bytes.checked_add(usize::try_from(body_bytes).ok()?)?)

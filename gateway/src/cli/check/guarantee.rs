@@ -4,7 +4,9 @@ use weida_bridge::adapter::RouteSpec;
 use weida_bridge::engine::Ordering;
 use weida_bridge::{AckOn, DeliveryClass};
 
-use crate::config::{Config, RouteConfig};
+#[cfg(feature = "cluster")]
+use crate::config::Config;
+use crate::config::RouteConfig;
 
 /// Describes the delivery guarantee and the ordering of a route.
 pub(in crate::cli) fn describe(config: &RouteConfig) -> String {

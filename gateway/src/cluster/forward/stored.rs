@@ -1,9 +1,10 @@
 //! Sends the spool and the dead letters of a stopped route to a route on shard 0.
 
-use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::{DropCause, Outcome};
+use weida_bridge::engine::{DeadLetterTarget, RouteEnds};
+use weida_bridge::{AckAction, DropCause, Outcome, SourceHandle};
 
 use crate::route::{Orphan, RouteHandle};
+use crate::storage::{RouteStorage, SpoolPage};
 
 /// The most dead letters that are sent to another shard at once.
 const PAGE_DEAD_LETTERS: usize = 64;
@@ -13,7 +14,7 @@ impl Orphan {
     /// spooled ones. A message that the route drops or rejects stays here.
     pub(super) async fn forward_to(self, target: &RouteHandle) {
         target.engine().set_paused(true);
-        self.send_spool(target.ends()).await;
+        send_spool(&self, target.ends()).await;
         target.engine().set_paused(false);
         self.send_dead_letters(target).await;
         self.log_move(target.id());
@@ -47,4 +48,40 @@ impl Orphan {
             queue.discard_all(moved).await;
         }
     }
+}
+
+/// Sends the spooled messages of `orphan` through `ends`.
+pub(super) async fn send_spool(orphan: &Orphan, ends: &RouteEnds) {
+    let (mut source, mut from) = (ends.replay_source(), 0);
+    while let Some(mut page) = orphan.next_page(&mut from).await {
+        send_page(&mut page, orphan.storage(), &mut source).await;
+        if page.is_empty() {
+            break;
+        }
+        orphan.remove(&page).await;
+    }
+    orphan.forget_damaged().await;
+}
+
+/// Sends a page, and keeps in it only the rows that have moved or expired.
+async fn send_page(page: &mut SpoolPage, storage: &RouteStorage, source: &mut SourceHandle) {
+    for (number, row) in &*page {
+        if let Some(envelope) = storage.envelope(row.clone()) {
+            source.push(Some(*number), envelope.into_original());
+        }
+    }
+    let mut acks = Vec::new();
+    while source.outstanding() > 0 {
+        source.acks(&mut acks).await;
+    }
+    acks.retain(|ack| match ack.outcome {
+        Outcome::Expired | Outcome::Dropped(DropCause::Expired) => true,
+        // A route acknowledges these if its policy allows the loss.
+        Outcome::Dropped(_) | Outcome::Indeterminate | Outcome::Published { copies: 0, .. } => {
+            false
+        }
+        _ => ack.action == AckAction::Acknowledge,
+    });
+    acks.sort_unstable_by_key(|ack| ack.tag);
+    page.retain(|(number, _)| acks.binary_search_by_key(number, |ack| ack.tag).is_ok());
 }

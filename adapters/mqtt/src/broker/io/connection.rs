@@ -36,6 +36,7 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
+#[cfg(feature = "cluster")]
 use weida_bridge::BoxFuture;
 
 use super::context::ServerContext;
@@ -60,6 +61,7 @@ use final_input::FinalInput;
 use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
+#[cfg(feature = "cluster")]
 pub(crate) use pacing::PauseBudget;
 use stall::SubscriberProgress;
 pub(crate) use unacked::UnackedPublishes;

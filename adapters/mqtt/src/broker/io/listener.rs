@@ -232,7 +232,8 @@ fn spawn<I: PublishHandlerFactory>(
 ) {
     // Behind a load balancer or a front end, the handshake records the client's address.
     let addr = match accepted {
-        Accepted::Client(_, remote) if !server.is_proxy(remote) => Some(field::display(remote)),
+        Accepted::Client(_, remote) => (!server.is_proxy(remote)).then(|| field::display(remote)),
+        #[cfg(feature = "cluster")]
         _ => None,
     };
     let span = info_span!("connection", listener = %server.name, addr);

@@ -165,6 +165,7 @@ impl ConnectionHandle {
 
     /// Asks the driver to stop reading, and to close the connection as at shutdown once it has
     /// acknowledged what it has read.
+    #[cfg(feature = "cluster")]
     pub(crate) fn drain(&self) {
         self.is_draining.store(true, Ordering::Relaxed);
         self.session.waker().wake();

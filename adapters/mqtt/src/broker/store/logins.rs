@@ -1,10 +1,13 @@
 //! Converts between the login of a client and its fields in a row.
 
 use std::borrow::Cow;
+#[cfg(feature = "cluster")]
 use std::sync::Arc;
 
+use weida_bridge::Principal;
+#[cfg(feature = "cluster")]
+use weida_bridge::SessionRef;
 use weida_bridge::access::auth::Identity;
-use weida_bridge::{Principal, SessionRef};
 
 use super::rows::PublisherRow;
 use crate::broker::auth::ClientLogin;
@@ -26,6 +29,7 @@ impl<'a> PublisherRow<'a> {
     }
 
     /// Returns the login, or `None` if the principal is invalid.
+    #[cfg(feature = "cluster")]
     pub(crate) fn login(&self) -> Option<ClientLogin> {
         let identity = identity(
             &self.principal,

@@ -2,6 +2,7 @@
 //! consulting weida peers (`docs/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
+#[cfg(feature = "cluster")]
 use std::task::{Context, Poll};
 
 use tracing::{debug, info};

@@ -4,8 +4,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+#[cfg(feature = "cluster")]
 use bytes::Bytes;
 use parking_lot::Mutex;
+#[cfg(feature = "cluster")]
 use tokio::time::Instant;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
@@ -29,6 +31,7 @@ const MAX_SKIPPED: usize = 64;
 pub(crate) struct ShareGroup {
     /// Unique number, used as the key in the trie.
     number: u64,
+    #[cfg(feature = "cluster")]
     filter: Bytes,
     /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
@@ -88,6 +91,7 @@ impl ShareGroup {
         );
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            #[cfg(feature = "cluster")]
             filter: Bytes::copy_from_slice(filter.as_bytes()),
             pattern: filter.pattern().into(),
             strategy: settings.strategy,
@@ -116,6 +120,7 @@ impl ShareGroup {
     }
 
     /// Returns the whole filter, with its `$share/{name}/` prefix.
+    #[cfg(feature = "cluster")]
     pub(crate) const fn filter(&self) -> &Bytes {
         &self.filter
     }

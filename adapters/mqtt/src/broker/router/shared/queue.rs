@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+#[cfg(feature = "cluster")]
 use tokio::time::Instant;
 
 use super::ShareSettings;
@@ -148,6 +149,7 @@ impl ShareQueue {
     }
 
     /// Returns when the first message was received.
+    #[cfg(feature = "cluster")]
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.copies.front().map(|copy| copy.message.received_at())
     }
