@@ -12,20 +12,22 @@ mod demand;
 
 use std::error::Error;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::http::Extensions;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, Uri};
-use hyper_util::client::legacy::connect::{Connected, Connection, capture_connection};
+use hyper_util::client::legacy::connect::{
+    CaptureConnection, Connected, Connection, capture_connection,
+};
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use smart_default::SmartDefault;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -115,9 +117,10 @@ pub enum HttpError {
 #[derive(Debug)]
 pub struct HttpClient {
     origin: Uri,
-    endpoint: Arc<HttpEndpoint>,
     options: Arc<HttpOptions>,
-    pool: ArcSwap<Pool>,
+    pool: Arc<Pool>,
+    /// The connections that have served a request since the last reset, and whether each is open.
+    served: Mutex<Vec<(CaptureConnection, Weak<()>)>>,
 }
 
 impl HttpClient {
@@ -127,8 +130,8 @@ impl HttpClient {
         let (endpoint, options) = (Arc::new(endpoint), Arc::new(options));
         Self {
             origin: endpoint.origin(),
-            pool: ArcSwap::from_pointee(Pool::new(&endpoint, &options)),
-            endpoint,
+            pool: Arc::new(Pool::new(&endpoint, &options)),
+            served: Mutex::default(),
             options,
         }
     }
@@ -139,14 +142,17 @@ impl HttpClient {
     ///
     /// Fails if the server cannot be reached, or if the TLS handshake fails.
     pub async fn check_reachable(&self) -> Result<(), Disconnect> {
-        self.pool.load_full().connector.connect().await.map(drop)
+        self.pool.connector.connect().await.map(drop)
     }
 
     /// Makes later requests use new connections, which resolve the host name and read the TLS files
-    /// again. The previous connections close when the requests in flight have ended.
+    /// again. The next request closes the idle connections, and the others close after their response.
     pub fn reset(&self) {
-        let pool = Pool::new(&self.endpoint, &self.options);
-        self.pool.store(Arc::new(pool));
+        let mut served = self.served.lock();
+        self.pool.connector.reset();
+        served
+            .drain(..)
+            .for_each(|(connection, _)| retire(&connection));
     }
 
     /// Sends a request at most once, and returns when the response's head has arrived. Of the
@@ -154,8 +160,8 @@ impl HttpClient {
     ///
     /// # Errors
     ///
-    /// The variant says whether the request may have arrived. An error also [resets](Self::reset)
-    /// the client, because its cause probably affects the other connections.
+    /// The variant says whether the request may have arrived. A failure of a connection or of TLS
+    /// also [resets](Self::reset) the client, because its cause probably affects the others.
     ///
     /// # Cancel safety
     ///
@@ -164,7 +170,7 @@ impl HttpClient {
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<ResponseBody>, HttpError> {
-        let (pool, limit) = (self.pool.load_full(), self.options.response_timeout);
+        let (pool, limit) = (Arc::clone(&self.pool), self.options.response_timeout);
         let counted = pool.demand.count_request();
         let mut connection = capture_connection(&mut request);
         let response = ServiceBuilder::new()
@@ -181,18 +187,16 @@ impl HttpClient {
             result = demand::in_request(response) => result.map_err(|error| classify(&error)),
             () = timeout => Err(HttpError::TimedOut(limit)),
         };
-        let mut response = result.inspect_err(|_| {
-            if Arc::ptr_eq(&pool, &self.pool.load()) {
+        let mut response = result.inspect_err(|error| match error {
+            // A server that refuses one more connection still serves the open ones.
+            HttpError::Connect(cause) if cause.kind != DisconnectKind::Tls => {}
+            _ => {
+                retire(&connection);
                 self.reset();
             }
         })?;
         if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
-            usage.has_served.store(true, Ordering::Relaxed);
-            if usage.opened.elapsed() >= MAX_CONNECTION_AGE
-                && let Some(connected) = &*connection.connection_metadata()
-            {
-                connected.poison();
-            }
+            self.record_use(connection, &usage);
         }
         // The request lasts, and keeps its connection open, until the body is dropped.
         let hold_connection = move |error| {
@@ -221,6 +225,21 @@ impl HttpClient {
         }
     }
 
+    /// Records that a connection has served a request, and retires it if it is too old.
+    fn record_use(&self, connection: CaptureConnection, usage: &Usage) {
+        if usage.opened.elapsed() >= MAX_CONNECTION_AGE {
+            retire(&connection);
+        }
+        if !usage.has_served.swap(true, Ordering::Relaxed) {
+            let mut served = self.served.lock();
+            if usage.resets != self.pool.connector.resets() {
+                return retire(&connection);
+            }
+            served.retain(|(_, is_open)| is_open.strong_count() > 0);
+            served.push((connection, Weak::clone(&usage.is_open)));
+        }
+    }
+
     fn add_origin_and_agent(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
         let mut parts = self.origin.clone().into_parts();
         let target = request.uri().path_and_query().cloned();
@@ -231,7 +250,7 @@ impl HttpClient {
     }
 }
 
-/// The connections of a client between two resets.
+/// The connections of a client.
 #[derive(Debug)]
 struct Pool {
     client: Client<BoxCloneSyncService<Uri, TokioIo<CountedStream>, Disconnect>, RequestBody>,
@@ -252,9 +271,10 @@ impl Pool {
                 async move {
                     let counted = demand.wait_to_connect().await;
                     let counted = counted.ok_or(Disconnect::SHUTDOWN)?;
+                    let resets = connector.resets();
                     let stream = connector.connect().await?;
                     options.connections.inc();
-                    Ok(CountedStream::new(stream, counted))
+                    Ok(CountedStream::new(stream, counted, resets))
                 }
             });
         // The pool retries a request only if no byte of it was written.
@@ -289,6 +309,16 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for PoolExe
 struct Usage {
     opened: Instant,
     has_served: AtomicBool,
+    /// The number of resets before the connection was opened.
+    resets: u64,
+    is_open: Weak<()>,
+}
+
+/// Makes the pool close a connection instead of using it again.
+fn retire(connection: &CaptureConnection) {
+    if let Some(connected) = &*connection.connection_metadata() {
+        connected.poison();
+    }
 }
 
 impl Connection for CountedStream {
@@ -296,6 +326,8 @@ impl Connection for CountedStream {
         Connected::new().extra(Arc::new(Usage {
             opened: Instant::now(),
             has_served: AtomicBool::new(false),
+            resets: self.resets,
+            is_open: Arc::downgrade(&self.is_open),
         }))
     }
 }

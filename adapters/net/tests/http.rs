@@ -113,6 +113,23 @@ async fn client_has_no_more_connections_than_concurrent_requests_and_closes_them
 }
 
 #[tokio::test]
+async fn failure_closes_idle_connections_while_another_request_is_slow() {
+    let (client, counts, _server) = start(HttpOptions::default()).await;
+    join_all((0..4).map(|_| post(&client, "/"))).await;
+    let open = || counts.opened.load(SeqCst) - counts.closed.load(SeqCst);
+    let fail_and_continue = async {
+        assert!(eventually(|| counts.requests.load(SeqCst) == 5, TIMEOUT).await);
+        post(&client, "/close").await.unwrap_err();
+        post(&client, "/").await.unwrap();
+        assert!(eventually(|| open() == 2, TIMEOUT).await, "{}", open());
+    };
+    tokio::select! {
+        _ = post(&client, "/hang") => panic!("the slow request was interrupted"),
+        () = fail_and_continue => {}
+    }
+}
+
+#[tokio::test]
 async fn busy_connection_is_replaced_after_a_minute() {
     let (client, counts, _server) = start(HttpOptions::default()).await;
     for opened in [1, 1, 1, 2] {

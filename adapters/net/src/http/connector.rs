@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use hyper::Uri;
 use rustls_pki_types::ServerName;
@@ -71,7 +72,8 @@ pub(super) struct HttpConnector {
     options: Arc<HttpOptions>,
     /// The TLS settings, and the revision of their files. All connections share them, and can
     /// resume each other's TLS sessions.
-    tls: Mutex<Option<(Arc<rustls::ClientConfig>, u64)>>,
+    tls: Mutex<Option<(Arc<rustls::ClientConfig>, [u64; 2])>>,
+    resets: AtomicU64,
 }
 
 impl HttpConnector {
@@ -80,7 +82,17 @@ impl HttpConnector {
             endpoint: Arc::clone(endpoint),
             options: Arc::clone(options),
             tls: Mutex::default(),
+            resets: AtomicU64::new(0),
         }
+    }
+
+    /// Makes the next connection read the TLS files again.
+    pub(super) fn reset(&self) {
+        self.resets.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn resets(&self) -> u64 {
+        self.resets.load(Ordering::Relaxed)
     }
 
     /// Opens a stream within the connect timeout.
@@ -126,6 +138,7 @@ impl HttpConnector {
         let name = ServerName::try_from(config.server_name.as_deref().unwrap_or(host).to_owned())?;
         let paths = [&config.ca_file, &config.cert_file, &config.key_file];
         let revision = files::revision(paths.into_iter().filter_map(Option::as_deref));
+        let revision = [revision, self.resets()];
         let mut cached = self.tls.lock().await;
         if let Some((loaded, _)) = cached.as_ref().filter(|(_, read)| *read == revision) {
             return Ok((Arc::clone(loaded).into(), name));

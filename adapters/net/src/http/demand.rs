@@ -7,6 +7,7 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -78,13 +79,19 @@ impl Drop for Counted {
 pub(super) struct CountedStream {
     stream: Pin<Box<dyn HttpStream>>,
     _counted: Counted,
+    /// The number of the client's resets before the stream was opened.
+    pub(super) resets: u64,
+    /// Dropped when the stream is closed.
+    pub(super) is_open: Arc<()>,
 }
 
 impl CountedStream {
-    pub(super) fn new(stream: Box<dyn HttpStream>, counted: Counted) -> Self {
+    pub(super) fn new(stream: Box<dyn HttpStream>, counted: Counted, resets: u64) -> Self {
         Self {
             stream: stream.into(),
             _counted: counted,
+            resets,
+            is_open: Arc::default(),
         }
     }
 }
