@@ -14,8 +14,11 @@ const MARKER: &str = "last-store-path";
 
 /// Logs and counts it if the store is about to be created, although `data_dir` has had one.
 pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics: &MetricsScope) {
-    let (StoreEngine::Log, Ok(last)) = (settings.engine, std::fs::read(data_dir.join(MARKER)))
-    else {
+    // Early development builds kept their store in this file, which cannot be read any more.
+    let redb = settings.path.with_added_extension("redb");
+    let redb = redb.is_file().then(|| redb.as_os_str().as_bytes().to_vec());
+    let last = std::fs::read(data_dir.join(MARKER)).ok().or(redb);
+    let (StoreEngine::Log, Some(last)) = (settings.engine, last) else {
         return;
     };
     let is_empty = match Directory::new(&settings.path).list() {
