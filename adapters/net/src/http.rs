@@ -34,6 +34,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::util::BoxCloneSyncService;
 use tower::{Service as _, ServiceBuilder};
 use tracing::debug;
+use weida_bridge::BoxFuture;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::metrics::Counter;
 
@@ -166,7 +167,15 @@ impl HttpClient {
     /// # Cancel safety
     ///
     /// Dropping the future closes its HTTP/1.1 connection. The request may have arrived.
-    pub async fn send(
+    pub fn send(
+        &self,
+        request: Request<RequestBody>,
+    ) -> BoxFuture<'_, Result<Response<ResponseBody>, HttpError>> {
+        // Without the box, every crate that awaits the future would compile hyper's client again.
+        Box::pin(self.exchange(request))
+    }
+
+    async fn exchange(
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<ResponseBody>, HttpError> {

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -59,6 +60,11 @@ impl TaskScope {
     ///
     /// The scope does not limit the number of tasks. Use [`running`](Self::running) to do that.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        // With one type of future, tokio's task code is compiled once instead of for every caller.
+        self.spawn_boxed(Box::pin(task))
+    }
+
+    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) -> AbortHandle {
         self.tasks.spawn(task)
     }
 

@@ -339,6 +339,18 @@ impl Router {
         context: PublishContext<'_>,
         make_message: impl FnOnce() -> Arc<Message>,
     ) -> FanOutResult {
+        let mut make_message = Some(make_message);
+        let mut once = || make_message.take().expect("the message is made once")();
+        self.publish_erased(topic, context, &mut once)
+    }
+
+    /// The body of [`Self::publish`], which is too large to compile for each caller.
+    fn publish_erased(
+        &self,
+        topic: &[u8],
+        context: PublishContext<'_>,
+        make_message: &mut dyn FnMut() -> Arc<Message>,
+    ) -> FanOutResult {
         let trie = self.trie.load();
         let mut first_table: Option<&CowMap<u64, Subscription>> = None;
         let mut other_tables: Vec<&CowMap<u64, Subscription>> = Vec::new();
