@@ -64,7 +64,7 @@ async fn write_fixture(release: &Path) {
     let peer = Peer::start().await;
     let folder = tempfile::tempdir().unwrap();
     let gateway = Gateway::run_in(folder.path().to_owned(), &configuration(release, &peer)).await;
-    // This peer never acknowledges a message.
+    // The route's `when` cannot evaluate this payload.
     mosquitto_pub(gateway.mqtt_port, &["-t", "orders", "-m", "77"], "").await;
     peer.stop().await;
     drop(reader(gateway.mqtt_port).await);
