@@ -1,0 +1,12 @@
+//! Tests the gateway against ActiveMQ Artemis, Qpid Broker-J and Qpid JMS.
+//!
+//! A JVM takes seconds to start, so each test checks several things.
+
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+#[expect(dead_code, reason = "shared with the scenario tests")]
+#[path = "../shared/harness.rs"]
+mod harness;
+#[expect(dead_code, reason = "shared with the fault tests")]
+mod peers;
+mod stock;
