@@ -219,7 +219,8 @@ async fn shutdown_closes_a_connection_in_mid_write() {
     let reply_len = reply.len();
     rep.send(reply).await.unwrap();
     eventually(|| rep.peers()[0].send_queue == 0).await;
-    assert!(context.shutdown(Duration::ZERO).await > 0);
+    // Either the context aborts the task, or the task sees the same deadline first.
+    context.shutdown(Duration::ZERO).await;
     assert!(raw.read_to_end().await.len() < reply_len);
     drop(rep);
 }
