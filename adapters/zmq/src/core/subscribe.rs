@@ -178,15 +178,16 @@ impl SocketCore {
         requested.is_some_and(|prefix| self.apply_subscription(key, &prefix).is_ok())
     }
 
-    /// Removes a peer's subscription in manual mode. Returns whether it existed.
+    /// Removes a peer's subscription in manual mode, however often it was made. Returns whether it
+    /// existed.
     pub(crate) fn remove_subscription(
         &mut self,
         key: PeerKey,
         prefix: &[u8],
     ) -> Result<bool, Error> {
         self.connected_pipe(key).ok_or(Error::NoSubscriber)?;
-        let removed = self.subscriptions.remove(prefix, key.pipe, false);
-        if let Some((true, _)) = removed
+        let removed = self.subscriptions.remove(prefix, key.pipe, true);
+        if removed.is_some()
             && let Some(pipe) = self.connected_pipe(key)
         {
             pipe.prefixes.remove(prefix);

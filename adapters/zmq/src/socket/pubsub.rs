@@ -400,8 +400,8 @@ impl XPubSocket {
         self.handle.core().apply_subscription(token.0, &prefix)
     }
 
-    /// Manual mode: removes a subscription of the peer of an event. Returns `false` if it did not
-    /// exist.
+    /// Manual mode: removes a subscription of the peer of an event, however often it was applied.
+    /// Returns `false` if it did not exist.
     ///
     /// # Errors
     ///

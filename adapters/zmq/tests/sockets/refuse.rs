@@ -222,3 +222,26 @@ async fn too_many_subscriptions_are_refused_not_ignored() {
         assert_eq!((xpub.topics_count(), xpub.counters().refused), (0, 1));
     }
 }
+
+#[tokio::test]
+async fn revoked_subscription_ends_under_every_model() {
+    use weida_zmq::SubscriptionModel::{Counted, Set};
+    for model in [Set, Counted] {
+        let context = Context::new();
+        let options = SocketOptions::new()
+            .xpub_manual(true)
+            .subscription_model(model);
+        let mut xpub = XPubSocket::with_options(&context, options).unwrap();
+        let sub = SubSocket::new(&context).unwrap();
+        sub.subscribe("A").unwrap();
+        sub.connect(xpub.bind("inproc://feed").unwrap()).unwrap();
+        let XPubEvent::Subscribe { token, .. } = with_timeout(xpub.recv()).await.unwrap() else {
+            panic!("expected a subscription");
+        };
+        for _ in 0..2 {
+            xpub.apply_event(token, "A").unwrap();
+        }
+        assert_eq!(xpub.unapply_event(token, "A"), Ok(true));
+        assert_eq!(xpub.topics_count(), 0, "{model:?}");
+    }
+}
