@@ -131,8 +131,8 @@ pub use proxy::{
 pub use socket::{
     BoundEndpoint, CloseReport, DealerSocket, EndpointStatus, EventToken, PairSocket, PubSocket,
     PullSocket, PushSocket, RecvHalf, RefuseOutcome, RepSocket, ReqSocket, RouterEvent,
-    RouterEvents, RouterSocket, SendHalf, SocketRecv, SocketSend, SubSocket, XPubEvent, XPubSocket,
-    XSubSocket,
+    RouterEvents, RouterSocket, SendHalf, SocketRecv, SocketSend, SubSocket, Unbinding, XPubEvent,
+    XPubSocket, XSubSocket,
 };
 #[cfg(feature = "draft")]
 pub use socket::{

@@ -222,7 +222,7 @@ impl SocketContext {
     pub(super) fn unbind(&self) {
         for endpoint in self.socket.endpoints().iter().filter(|status| status.bound) {
             // Fails only if the endpoint is already unbound.
-            let _: Result<(), _> = self.socket.unbind(&endpoint.endpoint);
+            drop(self.socket.unbind(&endpoint.endpoint));
         }
     }
 

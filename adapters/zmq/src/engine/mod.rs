@@ -73,6 +73,8 @@ pub(crate) struct EndpointEntry {
     pub(crate) refused: bool,
     /// Whether the application can see the endpoint. Cleared by `unbind` and `disconnect`.
     pub(crate) listed: bool,
+    /// Completes when the endpoint's listener has closed.
+    pub(crate) released: Option<tokio::sync::oneshot::Receiver<()>>,
 }
 
 /// The state of one socket, shared by its handle and its connection tasks.

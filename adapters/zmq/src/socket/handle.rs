@@ -3,12 +3,14 @@
 
 use std::fmt;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{self, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use super::inproc::request_zap;
@@ -164,6 +166,7 @@ impl SocketHandle {
             state,
             refused: false,
             listed: true,
+            released: None,
         });
         drop(entries);
         self.shared.update_refused();
@@ -233,8 +236,20 @@ impl SocketHandle {
         (listener, name): (listen::Listener, String),
     ) -> Result<BoundEndpoint, Error> {
         let phase = self.add_entry(&name, true, None);
-        let task = listen::run(Arc::clone(&self.shared), listener, name.clone(), phase);
-        self.shared.context.spawn(task)?;
+        let (is_listening, released) = oneshot::channel();
+        let mut entries = self.shared.endpoints.lock();
+        if let Some(entry) = entries
+            .iter_mut()
+            .rfind(|entry| entry.bound && entry.name == name)
+        {
+            entry.released = Some(released);
+        }
+        drop(entries);
+        let listen = listen::run(Arc::clone(&self.shared), listener, name.clone(), phase);
+        self.shared.context.spawn(async move {
+            listen.await;
+            drop(is_listening);
+        })?;
         Ok(BoundEndpoint(name))
     }
 
@@ -265,8 +280,8 @@ impl SocketHandle {
         }
     }
 
-    pub(crate) fn unbind(&self, text: &str) -> Result<(), Error> {
-        let entry_phase = self.remove_endpoint(text, true)?;
+    pub(crate) fn unbind(&self, text: &str) -> Result<Unbinding, Error> {
+        let (entry_phase, released) = self.remove_endpoint(text, true)?;
         if let Some(name) = text.strip_prefix("inproc://") {
             inproc::unbind(&self.shared, name);
         }
@@ -275,11 +290,11 @@ impl SocketHandle {
         } else {
             entry_phase.send_replace(EndpointPhase::Unbound);
         }
-        Ok(())
+        Ok(released)
     }
 
     pub(crate) fn disconnect(&self, text: &str) -> Result<(), Error> {
-        let phase = self.remove_endpoint(text, false)?;
+        let (phase, _) = self.remove_endpoint(text, false)?;
         phase.send_replace(self.linger_phase());
         Ok(())
     }
@@ -288,7 +303,7 @@ impl SocketHandle {
         &self,
         text: &str,
         bound: bool,
-    ) -> Result<watch::Sender<EndpointPhase>, Error> {
+    ) -> Result<(watch::Sender<EndpointPhase>, Unbinding), Error> {
         let mut entries = self.shared.endpoints.lock();
         let entry = entries
             .iter_mut()
@@ -298,12 +313,28 @@ impl SocketHandle {
             })?;
         entry.listed = false;
         let (phase, pipe) = (entry.phase.clone(), entry.pipe);
+        let released = Unbinding(entry.released.take());
         drop(entries);
         self.shared.update_refused();
         if let Some(pipe) = pipe {
             self.core().stop_sending(pipe);
         }
-        Ok(phase)
+        Ok((phase, released))
+    }
+
+    /// Connects again to the endpoints that have refused this socket. Returns whether there were any.
+    pub(crate) fn reconnect_refused(&self) -> bool {
+        let entries = self.shared.endpoints.lock();
+        let refused = entries.iter().filter(|entry| entry.listed && entry.refused);
+        let names: Vec<_> = refused.map(|entry| entry.name.clone()).collect();
+        drop(entries);
+        let reconnect = |name: &&String| {
+            (self
+                .disconnect(name)
+                .and_then(|()| self.connect(name, None)))
+            .is_ok()
+        };
+        names.iter().filter(reconnect).count() > 0
     }
 
     pub(crate) fn last_endpoint(&self) -> Option<String> {
@@ -447,6 +478,25 @@ impl SocketHandle {
             discarded: after.lost_on_disconnect - before.lost_on_disconnect,
             unread: after.lost_unread - before.lost_unread,
         }
+    }
+}
+
+/// The result of `unbind`. It completes when the address is free for another `bind`.
+///
+/// The endpoint closes whether or not this future is polled.
+#[derive(Debug)]
+pub struct Unbinding(Option<oneshot::Receiver<()>>);
+
+impl Future for Unbinding {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<()> {
+        if let Some(released) = &mut self.0 {
+            // The listener's task drops the sender when it ends.
+            let _closed = task::ready!(Pin::new(released).poll(cx));
+            self.0 = None;
+        }
+        Poll::Ready(())
     }
 }
 

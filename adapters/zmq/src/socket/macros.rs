@@ -76,10 +76,16 @@ macro_rules! socket {
             /// Stops accepting connections on an endpoint. Existing ones send their queued messages
             /// and close, unless `unbind_closes_peers` is false.
             ///
+            /// The listener closes in the background. To bind the address again, first wait with
+            /// `socket.unbind(endpoint)?.await`.
+            ///
             /// # Errors
             ///
             /// Returns [`crate::Error::NoSuchEndpoint`] if the socket is not bound to it.
-            pub fn unbind(&self, endpoint: impl AsRef<str>) -> Result<(), $crate::Error> {
+            pub fn unbind(
+                &self,
+                endpoint: impl AsRef<str>,
+            ) -> Result<$crate::Unbinding, $crate::Error> {
                 self.handle.unbind(endpoint.as_ref())
             }
 

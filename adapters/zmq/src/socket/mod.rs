@@ -19,7 +19,7 @@ pub use draft::{
     ServerSocket,
 };
 pub use halves::{RecvHalf, RouterEvent, RouterEvents, SendHalf};
-pub use handle::{BoundEndpoint, CloseReport, EndpointStatus};
+pub use handle::{BoundEndpoint, CloseReport, EndpointStatus, Unbinding};
 pub use patterns::{DealerSocket, PairSocket, PullSocket, PushSocket, RouterSocket};
 pub use pubsub::{
     EventToken, PubSocket, RefuseOutcome, SubSocket, XPubEvent, XPubSocket, XSubSocket,

@@ -26,7 +26,7 @@ async fn wildcard_bind_is_resolved_and_can_be_unbound() {
         let push = PushSocket::new(&context).unwrap();
         push.connect(&endpoint).unwrap();
         assert_delivers(&push, &pull).await;
-        pull.unbind(&endpoint).unwrap();
+        pull.unbind(&endpoint).unwrap().await;
         assert!(matches!(
             pull.unbind(&endpoint),
             Err(Error::NoSuchEndpoint { .. })
@@ -36,7 +36,7 @@ async fn wildcard_bind_is_resolved_and_can_be_unbound() {
         }
         // The address can be bound again.
         let other = PullSocket::new(&context).unwrap();
-        eventually(|| other.bind(&endpoint).is_ok()).await;
+        other.bind(&endpoint).unwrap();
     }
 }
 
