@@ -147,6 +147,11 @@ impl MonitorStream {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
+    /// Returns the next event, if there is one.
+    pub(crate) fn try_recv(&self) -> Option<MonitorEvent> {
+        self.0.queue.lock().events.pop_front()
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.0.queue.lock().stopped
     }

@@ -1,10 +1,14 @@
 //! Proxies that forward messages between two sockets, like `zmq_proxy`.
 
+mod upstream;
+
 use std::future::Future;
 use std::pin::Pin;
 
 use tokio::sync::{mpsc, oneshot};
 
+use self::upstream::Upstream;
+use crate::core::Received;
 use crate::error::Error;
 use crate::message::Message;
 use crate::socket::handle::{SocketHandle, into_message};
@@ -167,10 +171,16 @@ impl ProxyControl {
 /// Backpressure in one direction does not block the other. The `capture` socket receives a copy of
 /// every message; copies are dropped while it is full.
 ///
+/// Between an XSUB and an XPUB socket, a publisher that the XSUB socket has connected to may
+/// [refuse](XPubSocket::refuse) a subscription. The proxy then reconnects, and refuses the
+/// subscribers of that prefix with the same reason, for a minute. The other subscribers stay
+/// connected, but miss what is published while the proxy reconnects. If several prefixes can be the
+/// cause, they are withheld for a few seconds, until the proxy has found the right one.
+///
 /// # Errors
 ///
 /// Returns the error that stopped the proxy: usually [`Error::Terminated`], or [`Error::Refused`]
-/// if either socket was refused.
+/// if either socket was refused for another reason.
 ///
 /// # Cancel safety
 ///
@@ -284,15 +294,37 @@ async fn run(
     let mut stats = ProxyStatistics::default();
     let mut paused = false;
     // The message in each direction that was received but not sent yet.
-    let (mut to_back, mut to_front) = (None, None);
+    let (mut to_back, mut to_front) = (None::<Message>, None::<Message>);
     // A socket that only sends or only receives disables one direction.
     let forwards_to_back = can_receive(frontend) && can_send(backend);
     let forwards_to_front = can_receive(backend) && can_send(frontend);
     let mut has_control = true;
+    let mut upstream = Upstream::new(frontend, backend);
     loop {
-        let read_front = !paused && forwards_to_back && to_back.is_none();
-        let read_back = !paused && forwards_to_front && to_front.is_none();
+        if let Some(upstream) = &mut upstream {
+            let (pending, count, bytes) = match frontend.shared.kind {
+                SocketType::XSub => (
+                    &mut to_front,
+                    &mut stats.front_out,
+                    &mut stats.front_out_bytes,
+                ),
+                _ => (&mut to_back, &mut stats.back_out, &mut stats.back_out_bytes),
+            };
+            if let Some(message) = pending.take() {
+                *count += 1;
+                *bytes += message.size_bytes() as u64;
+                upstream.forward(message);
+            }
+        }
+        let may_read =
+            |socket| !paused && !upstream.as_ref().is_some_and(|up| up.is_cut_off(socket));
+        let read_front = may_read(frontend) && forwards_to_back && to_back.is_none();
+        let read_back = may_read(backend) && forwards_to_front && to_front.is_none();
         tokio::select! {
+            Some(()) = async {
+                upstream.as_mut()?.run_once().await;
+                Some(())
+            } => {}
             request = requests.recv(), if has_control => match request {
                 None => has_control = false,
                 Some(ControlRequest::Command(ProxyCommand::Pause)) => paused = true,
@@ -304,14 +336,18 @@ async fn run(
                 }
             },
             received = frontend.recv(), if read_front => {
-                let message = into_message(received?);
+                let Some(message) = accept(received, frontend, &mut upstream)? else {
+                    continue;
+                };
                 stats.front_in += 1;
                 stats.front_in_bytes += message.size_bytes() as u64;
                 send_capture(capture, &message);
                 to_back = Some(message);
             }
             received = backend.recv(), if read_back => {
-                let message = into_message(received?);
+                let Some(message) = accept(received, backend, &mut upstream)? else {
+                    continue;
+                };
                 stats.back_in += 1;
                 stats.back_in_bytes += message.size_bytes() as u64;
                 send_capture(capture, &message);
@@ -328,6 +364,20 @@ async fn run(
                 to_front = None;
             }
         }
+    }
+}
+
+/// Returns the message that `socket` has received, or `None` after a refusal that is being handled.
+fn accept(
+    received: Result<Received, Error>,
+    socket: &SocketHandle,
+    upstream: &mut Option<Upstream<'_>>,
+) -> Result<Option<Message>, Error> {
+    let is_handled = matches!(received, Err(Error::Refused { .. }))
+        && (upstream.as_mut()).is_some_and(|upstream| upstream.survives_refusal(socket));
+    match is_handled {
+        true => Ok(None),
+        false => received.map(into_message).map(Some),
     }
 }
 

@@ -76,6 +76,19 @@ impl SocketCore {
         });
         self.refuse(key, reason, delay)
     }
+
+    /// Refuses every peer that has subscribed to exactly `prefix`.
+    pub(crate) fn refuse_subscribers(&mut self, prefix: &[u8], reason: &str, now: Instant) {
+        let mut pipes = Vec::new();
+        self.subscriptions.matching_exactly(prefix, &mut pipes);
+        for pipe in pipes {
+            if let Some(conn) = self.pipes.get(&pipe).and_then(|pipe| pipe.conn.as_ref()) {
+                let connection = conn.info.connection;
+                // Fails only if the peer is already being disconnected.
+                drop(self.refuse_with_backoff(PeerKey { pipe, connection }, reason, now));
+            }
+        }
+    }
 }
 
 impl RefusalTracker {

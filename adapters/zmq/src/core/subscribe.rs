@@ -1,7 +1,7 @@
 //! Subscription handling in the socket core. A publisher tracks the subscriptions of its peers, and
 //! a subscriber sends its own subscriptions to them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -273,6 +273,24 @@ impl SocketCore {
             self.send_subscription(prefix, false);
         }
         true
+    }
+
+    /// Returns the prefixes that this socket has subscribed to.
+    pub(crate) fn own_prefixes(&self) -> impl Iterator<Item = &Bytes> {
+        self.own_subscriptions.keys()
+    }
+
+    /// Removes all references to `prefixes`, and returns how many each had.
+    pub(crate) fn withdraw_subscriptions(
+        &mut self,
+        prefixes: impl IntoIterator<Item = Bytes>,
+    ) -> BTreeMap<Bytes, usize> {
+        let withdraw = |prefix| {
+            let count = self.own_subscriptions.remove(&prefix)?;
+            self.send_subscription(&prefix, false);
+            Some((prefix, count))
+        };
+        prefixes.into_iter().filter_map(withdraw).collect()
     }
 
     fn send_subscription(&mut self, prefix: &Bytes, subscribe: bool) {

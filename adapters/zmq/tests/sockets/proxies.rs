@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use weida_zmq::{
     Context, DealerSocket, Error, PairSocket, ProxyCommand, PubSocket, PullSocket, PushSocket,
-    RepSocket, ReqSocket, RouterSocket, SubSocket, XPubSocket, XSubSocket, proxy, proxy_steerable,
+    RepSocket, ReqSocket, RouterSocket, SocketOptions, SubSocket, XPubEvent, XPubSocket,
+    XSubSocket, proxy, proxy_steerable,
 };
 
 use crate::support::{eventually, with_timeout};
@@ -100,7 +101,7 @@ async fn blocked_direction_does_not_block_the_other() {
         a.connect("inproc://front").unwrap();
         let b = DealerSocket::new(&context).unwrap();
         b.connect("inproc://back").unwrap();
-        let mut limited = weida_zmq::SocketOptions::default();
+        let mut limited = SocketOptions::default();
         limited.send_timeout = Some(Duration::from_millis(100));
         let flood = DealerSocket::with_options(&context, limited).unwrap();
         flood.connect("inproc://front").unwrap();
@@ -182,7 +183,7 @@ async fn control_socket_steers_the_proxy() {
 #[tokio::test]
 async fn proxy_propagates_backpressure() {
     let context = Context::new();
-    let mut small = weida_zmq::SocketOptions::default();
+    let mut small = SocketOptions::default();
     small.send_hwm = 2;
     small.recv_hwm = 2;
     let front = PullSocket::with_options(&context, small.clone()).unwrap();
@@ -208,5 +209,61 @@ async fn proxy_propagates_backpressure() {
     tokio::select! {
         result = proxy(&front, &back, None) => panic!("{result:?}"),
         () = scenario => {}
+    }
+}
+
+#[tokio::test]
+async fn refused_subscription_ends_only_its_own_subscriber() {
+    // If the prefixes arrive together, the proxy has to find out which one was refused.
+    for (transport, is_together) in [("tcp://127.0.0.1:*", true), ("inproc://feed", false)] {
+        let context = Context::new();
+        let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new()).unwrap();
+        let (front, back) = (
+            XSubSocket::new(&context).unwrap(),
+            XPubSocket::new(&context).unwrap(),
+        );
+        front.connect(publisher.bind(transport).unwrap()).unwrap();
+        let subscribers = back.bind("tcp://127.0.0.1:*").unwrap();
+        let subscribe = |prefix: &str| {
+            let sub = SubSocket::new(&context).unwrap();
+            sub.subscribe(prefix).unwrap();
+            sub.connect(&subscribers).unwrap();
+            sub
+        };
+        let refusals = std::cell::Cell::new(0);
+        let publish = async {
+            loop {
+                match tokio::time::timeout(Duration::from_millis(10), publisher.recv()).await {
+                    Ok(Ok(XPubEvent::Subscribe { prefix, token, .. })) if prefix != "secret" => {
+                        publisher.admit(token, prefix);
+                    }
+                    Ok(Ok(XPubEvent::Subscribe { .. })) => {
+                        refusals.set(refusals.get() + 1);
+                        drop(publisher.refuse("not allowed"));
+                    }
+                    _ => publisher.send("news").await.unwrap(),
+                }
+            }
+        };
+        let scenario = async {
+            let reader = subscribe("news");
+            if !is_together {
+                with_timeout(reader.recv()).await.unwrap();
+            }
+            let mut counts = Vec::new();
+            for _ in 0..2 {
+                let error = with_timeout(subscribe("secret").recv()).await.unwrap_err();
+                assert!(matches!(error, Error::Refused { reason, .. } if reason == "not allowed"));
+                counts.push(refusals.get());
+            }
+            assert_eq!(counts[0], counts[1], "the proxy remembers the refusal");
+            while reader.try_recv().is_ok() {}
+            assert_eq!(with_timeout(reader.recv()).await.unwrap().first(), "news");
+        };
+        tokio::select! {
+            result = proxy(&front, &back, None) => panic!("the proxy has ended: {result:?}"),
+            () = publish => {}
+            () = scenario => {}
+        }
     }
 }
