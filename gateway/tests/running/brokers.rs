@@ -152,10 +152,10 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
     assert_eq!(state_after(0), "flowing");
     wait_until(|| gateway.get("routes/out")["last_error"].is_null());
     assert_eq!(gateway.get("status")["state"], "ready");
-    assert_eq!(state_after(0x87), "failing");
+    assert_eq!(state_after(0x99), "failing");
     assert_eq!(gateway.get("status")["state"], "degraded");
     let error = || gateway.get("routes/out")["last_error"]["message"].to_string();
-    wait_until(|| error().contains("NotAuthorized (0x87)"));
+    wait_until(|| error().contains("PayloadFormatInvalid (0x99)"));
     wait_until(|| {
         gateway
             .json_lines("log")

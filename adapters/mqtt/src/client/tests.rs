@@ -156,9 +156,18 @@ const CONNECTED: Option<ConnectionState> = Some(ConnectionState::Connected);
 
 /// Pushes messages of one topic into a route. They are tagged 0, 1, 2 and so on.
 fn feed(route_table: &MemoryRouteTable, route: &str, payloads: &[&str]) -> SourceHandle {
+    let messages = payloads.iter().map(|payload| envelope("a", payload));
+    feed_envelopes(route_table, route, messages)
+}
+
+fn feed_envelopes(
+    route_table: &MemoryRouteTable,
+    route: &str,
+    messages: impl Iterator<Item = Envelope>,
+) -> SourceHandle {
     let mut source = route_table.source(&route.into()).unwrap();
-    for (tag, payload) in (0..).zip(payloads) {
-        source.push(Some(tag), envelope("a", payload));
+    for (tag, message) in (0..).zip(messages) {
+        source.push(Some(tag), message);
     }
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     let mut acks = Vec::new();

@@ -9,6 +9,7 @@
 //! | `held` | the retained values that a broker is known to have |
 
 mod held;
+mod permissions;
 mod requests;
 mod resync_backoff;
 mod sink;

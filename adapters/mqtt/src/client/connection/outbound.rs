@@ -254,8 +254,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 };
                 self.session.metrics.published_out(qos, result).add(1);
                 let pending = sent.pending.as_ref();
-                let outcome =
-                    pending.map_or_else(|| outcome_of(code), |delivery| delivery.outcome(code));
+                let outcome = match pending {
+                    Some(pending) => self.session.endpoints.sinks.on_answer(pending, code),
+                    None => outcome_of(code),
+                };
                 let reason = (outcome != Outcome::Receipt).then(|| {
                     let broker = &self.session.broker.name;
                     let topic = pending.map_or("", PendingDelivery::topic);

@@ -292,7 +292,15 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
             vec![sink("out", 1)],
         );
         let mut peer = fixture.accept_connection(false).await;
-        let (_source, start) = (feed(&route_table, "out", &payloads), Instant::now());
+        // Not Authorized for a topic that was accepted would mean a withdrawn permission.
+        let messages = payloads.iter().map(|payload| match version {
+            VersionChoice::V5 => envelope(payload, payload),
+            _ => envelope("a", payload),
+        });
+        let (_source, start) = (
+            feed_envelopes(&route_table, "out", messages),
+            Instant::now(),
+        );
         for _ in 0..180 {
             let mut publish = peer.expect_publish().await;
             while publish.payload == "denied" {

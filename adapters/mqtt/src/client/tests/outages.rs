@@ -371,3 +371,24 @@ async fn puback_code_that_the_standard_does_not_list_keeps_the_connection() {
     }
     fixture.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn denial_is_uncertain_once_the_broker_denies_a_topic_that_it_accepted() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
+    let mut peer = fixture.accept_connection(false).await;
+    let denied = Outcome::Dropped(weida_bridge::DropCause::NotAuthorized);
+    for (topic, code, expected) in [
+        ("a", ReasonCode::Success, Outcome::Receipt),
+        ("new", ReasonCode::NotAuthorized, denied.clone()),
+        ("a", ReasonCode::NotAuthorized, Outcome::Uncertain),
+        ("new", ReasonCode::NotAuthorized, Outcome::Uncertain),
+        ("a", ReasonCode::Success, Outcome::Receipt),
+        ("new", ReasonCode::NotAuthorized, denied),
+    ] {
+        let outcome = out.push(envelope(topic, "1"));
+        let packet_id = peer.expect_publish().await.packet_id.unwrap();
+        peer.puback(packet_id, code).await;
+        assert_eq!(outcome.await, expected, "{topic}");
+    }
+    fixture.stop().await;
+}

@@ -13,6 +13,7 @@ use weida_bridge::{
 };
 
 use super::held::HeldValues;
+use super::permissions::AcceptedTopics;
 use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
 use super::resync_backoff::ResyncBackoff;
 use crate::broker::router::seconds_left;
@@ -141,6 +142,8 @@ pub(crate) struct PendingDelivery {
     needs_subscriber: bool,
     /// The topic's key in [`HeldValues`], if the message is retained.
     held_key: Option<u64>,
+    /// The topic's key in [`AcceptedTopics`].
+    topic_hash: u64,
     /// Whether the route is at-least-once.
     pub(crate) is_reliable: bool,
 }
@@ -168,16 +171,6 @@ impl PendingDelivery {
     /// reach the broker in order.
     pub(crate) const fn has_same_key(&self, other: &Self) -> bool {
         self.sink == other.sink && self.delivery.key == other.delivery.key
-    }
-
-    /// Returns the outcome for the reason code of a PUBACK or PUBREC.
-    pub(crate) fn outcome(&self, reason: ReasonCode) -> Outcome {
-        match reason {
-            ReasonCode::NoMatchingSubscribers if self.needs_subscriber => {
-                Outcome::Dropped(DropCause::NoSubscriber)
-            }
-            reason => outcome_of(reason),
-        }
     }
 }
 
@@ -210,6 +203,7 @@ pub(crate) struct BrokerSinks {
     /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
     retain_available: bool,
+    accepted: AcceptedTopics,
     pub(crate) held: HeldValues,
     pub(crate) resync: ResyncBackoff,
     /// Whether resent values wait, because the broker is still sending the values that it has.
@@ -226,6 +220,7 @@ impl BrokerSinks {
             pending: 0,
             is_suspect_pending: false,
             retain_available: false,
+            accepted: AcceptedTopics::default(),
             held: HeldValues::default(),
             resync: ResyncBackoff::default(),
             delays_resent: false,
@@ -362,6 +357,7 @@ impl BrokerSinks {
             let pending = PendingDelivery {
                 sink: self.current,
                 held_key: publish.retain.then(|| self.held.record(&publish, false)),
+                topic_hash: AcceptedTopics::hash(&publish.topic),
                 needs_subscriber: request.is_some()
                     || (sink.config.needs_subscriber && !publish.retain),
                 is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
@@ -392,6 +388,24 @@ impl BrokerSinks {
                 self.current = index;
                 return;
             }
+        }
+    }
+
+    /// Returns the outcome for the reason code of a PUBACK or PUBREC.
+    pub(crate) fn on_answer(&mut self, pending: &PendingDelivery, reason: ReasonCode) -> Outcome {
+        if !reason.is_error() {
+            self.accepted.record_accepted(pending.topic_hash);
+        }
+        match reason {
+            ReasonCode::NoMatchingSubscribers if pending.needs_subscriber => {
+                Outcome::Dropped(DropCause::NoSubscriber)
+            }
+            ReasonCode::NotAuthorized
+                if pending.is_reliable && self.accepted.record_denied(pending.topic_hash) =>
+            {
+                Outcome::Uncertain
+            }
+            reason => outcome_of(reason),
         }
     }
 

@@ -1,0 +1,42 @@
+//! Tells a permission that a broker has withdrawn from one that it never gave.
+//!
+//! Both are answered with Not Authorized. A topic that was never allowed is a fault of the message.
+//! A denial of a topic that the broker used to accept is more likely a mistake in its ACL, so the
+//! route should wait.
+
+use std::hash::BuildHasher;
+
+use rustc_hash::{FxBuildHasher, FxHashSet};
+
+use crate::codec::TopicName;
+
+/// The most topics that are remembered. When there are more, the table starts again.
+const MAX_TOPICS: usize = 16_384;
+
+/// The topics that a broker has accepted from this process, as hashes.
+#[derive(Debug, Default)]
+pub(super) struct AcceptedTopics {
+    topics: FxHashSet<u64>,
+    /// Whether one of them was denied, and nothing has been accepted since.
+    is_withdrawn: bool,
+}
+
+impl AcceptedTopics {
+    pub(super) fn hash(topic: &TopicName) -> u64 {
+        FxBuildHasher.hash_one(topic.as_bytes())
+    }
+
+    pub(super) fn record_accepted(&mut self, topic: u64) {
+        self.is_withdrawn = false;
+        if self.topics.len() >= MAX_TOPICS {
+            self.topics.clear();
+        }
+        self.topics.insert(topic);
+    }
+
+    /// Records a denial, and returns whether it may be due to a withdrawn permission.
+    pub(super) fn record_denied(&mut self, topic: u64) -> bool {
+        self.is_withdrawn |= self.topics.contains(&topic);
+        self.is_withdrawn
+    }
+}
