@@ -293,7 +293,10 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
             let [a, b, c, d, ..] = key_hash(&[source.spec.destination.as_bytes()]);
             u32::from_be_bytes([a, b, c, d])
         },
-        filters: filter::parse_all(&source.config.topic, source.config.shared.as_deref()),
+        filters: widest(&filter::parse_all(
+            &source.config.topic,
+            source.config.shared.as_deref(),
+        )),
         qos: source.config.qos.as_u8(),
         max_pending_replies: source.spec.max_pending_replies,
         is_two_way: source.spec.is_two_way,
@@ -337,6 +340,15 @@ fn is_pipeline(writer: &RouteSpec, reader: &RouteSpec) -> bool {
         && reader.sink.node != reader.source.node
         && may_read(&writer.route, &reader.route);
     !is_reverse && may_read(&reader.route, &writer.route)
+}
+
+/// Returns the filters that no other contains. A broker may send a copy for each subscription.
+fn widest(filters: &[TopicFilter]) -> Vec<TopicFilter> {
+    let is_widest = |filter: &&TopicFilter| {
+        let mut others = filters.iter();
+        !others.any(|other| other.contains(filter) && !filter.contains(other))
+    };
+    filters.iter().filter(is_widest).cloned().collect()
 }
 
 /// Returns whether the filters of `reader` may match a topic that `writer` publishes to.

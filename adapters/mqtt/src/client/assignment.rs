@@ -3,6 +3,9 @@
 //! A session acknowledges in order, so a route whose spool is full stops all routes that read the
 //! same session. A route that spills therefore gets a session in which no other route reads.
 //!
+//! Routes whose filters overlap get different sessions too. Artemis sends a copy for each matching
+//! subscription and puts all identifiers on each, which looks exactly like a repeated message.
+//!
 //! | Sessions | Client ID | Routes |
 //! | --- | --- | --- |
 //! | the `mqtt.connections` *configured* ones | `ID`, or `ID-1`, `ID-2`, ... | all sinks, and sources |
@@ -240,18 +243,21 @@ impl SessionAssignment {
         for index in unplaced {
             let source = &sources[index];
             let round_robin = (0..configured).map(|offset| (index + offset) % configured);
-            let find = |wanted: SessionReaders| {
+            let overlapping: Vec<_> = (sources.iter().zip(&owners))
+                .filter_map(|(other, owner)| owner.filter(|_| overlap(source, other)))
+                .collect();
+            let find = |wanted: SessionReaders, avoided: &[usize]| {
                 let mut sessions = round_robin.clone().chain(configured..readers.len());
-                sessions.find(|session| readers[*session] == wanted)
+                sessions.find(|session| readers[*session] == wanted && !avoided.contains(session))
             };
-            let (empty, alike) = (
-                find(SessionReaders::default()),
-                find(SessionReaders::of(source)),
-            );
+            let (kind, preferred) = (SessionReaders::of(source), index % configured);
+            let (empty, alike) = (find(SessionReaders::default(), &[]), find(kind, &[]));
             let fitting = match source.spills {
                 true => empty,
-                false if !readers[index % configured].spilling => Some(index % configured),
-                false => alike.or(empty),
+                false if readers[preferred].spilling || overlapping.contains(&preferred) => {
+                    find(kind, &overlapping).or(empty)
+                }
+                false => Some(preferred),
             };
             let session = match fitting {
                 Some(session) => session,
@@ -260,7 +266,7 @@ impl SessionAssignment {
                     readers.push(SessionReaders::default());
                     readers.len() - 1
                 }
-                None => alike.unwrap_or(index % configured),
+                None => alike.unwrap_or(preferred),
             };
             readers[session].add(source);
             owners[index] = Some(session);
@@ -309,6 +315,14 @@ impl SessionAssignment {
             number += 1;
         }
     }
+}
+
+/// Returns whether a message can match two different subscriptions of these routes.
+fn overlap(first: &BrokerSource, second: &BrokerSource) -> bool {
+    first.filters.iter().any(|filter| {
+        let mut others = second.filters.iter();
+        others.any(|other| other != filter && intersects(filter.pattern(), other.pattern()))
+    })
 }
 
 /// Returns the client ID from which that of an added session was derived.

@@ -78,6 +78,18 @@ fn new_route_shares_no_session_with_a_route_that_spills() {
 }
 
 #[test]
+fn new_route_shares_no_session_with_an_overlapping_filter() {
+    for (routes, expected) in [
+        ("p:a/#>1 q:a/+/x>2 r:b>3", "p r|q"),
+        ("p:a/#>1 q:a/1>2 r:a/2>3 s:+/2>4", "p|q r|s"),
+        // Equal filters are one subscription.
+        ("p:a/#>1 q:a/#>2", "p q"),
+    ] {
+        assert_eq!(assign(&default_broker(), &[routes]), expected);
+    }
+}
+
+#[test]
 fn edited_route_stays_in_its_session() {
     let rows = [
         // Renamed, with another filter, with both, and with or without `spill`.
