@@ -23,6 +23,7 @@ import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
 import java.util.Collections;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import javax.jms.*;
 import org.apache.activemq.artemis.jms.client.ActiveMQConnectionFactory;
@@ -31,6 +32,7 @@ import org.apache.qpid.jms.JmsConnectionFactory;
 public class Jms {
     final Map<String, Destination> temporaries = new HashMap<>();
     final Map<String, MessageConsumer> consumers = new HashMap<>();
+    final Map<Object, MessageProducer> producers = new HashMap<>();
     Connection connection;
     Session session;
     Message received;
@@ -111,20 +113,24 @@ public class Jms {
     }
 
     String send(String[] words) throws JMSException {
-        try (var producer = session.createProducer(destination(words[1]))) {
-            var message = session.createTextMessage(words[2]);
-            for (int index = 3; index < words.length; index++) {
-                String[] pair = words[index].split("=", 2);
-                switch (pair[0]) {
-                    case "JMSReplyTo" -> message.setJMSReplyTo(destination(pair[1]));
-                    case "JMSCorrelationID" -> message.setJMSCorrelationID(pair[1]);
-                    case "delay" -> producer.setDeliveryDelay(Long.parseLong(pair[1]));
-                    default -> message.setStringProperty(pair[0], pair[1]);
-                }
+        // The producer stays open, because closing it would wait for an asynchronous send.
+        var to = destination(words[1]);
+        var key = List.of(session, to);
+        if (!producers.containsKey(key)) producers.put(key, session.createProducer(to));
+        var producer = producers.get(key);
+        producer.setDeliveryDelay(0);
+        var message = session.createTextMessage(words[2]);
+        for (int index = 3; index < words.length; index++) {
+            String[] pair = words[index].split("=", 2);
+            switch (pair[0]) {
+                case "JMSReplyTo" -> message.setJMSReplyTo(destination(pair[1]));
+                case "JMSCorrelationID" -> message.setJMSCorrelationID(pair[1]);
+                case "delay" -> producer.setDeliveryDelay(Long.parseLong(pair[1]));
+                default -> message.setStringProperty(pair[0], pair[1]);
             }
-            producer.send(message);
-            return message.getJMSMessageID();
         }
+        producer.send(message);
+        return message.getJMSMessageID();
     }
 
     static String describe(Message message) throws JMSException {

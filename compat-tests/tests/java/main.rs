@@ -7,6 +7,8 @@
 #[expect(dead_code, reason = "shared with the scenario tests")]
 #[path = "../shared/harness.rs"]
 mod harness;
+mod listener;
+mod mqtt;
 #[expect(dead_code, reason = "shared with the fault tests")]
 mod peers;
 mod stock;

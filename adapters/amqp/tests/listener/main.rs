@@ -16,4 +16,5 @@ mod resuming;
 mod revocation;
 mod senders;
 mod sending;
+mod subscribers;
 mod topic_rules;

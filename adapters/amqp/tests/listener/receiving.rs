@@ -292,7 +292,7 @@ async fn fan_out_sends_a_copy_to_every_client() {
     harness.stop().await;
 }
 
-/// A fan-out address applies a topic filter, and omits unsupported filters from its response.
+/// A fan-out address applies a topic filter, and refuses any other.
 #[tokio::test]
 async fn a_topic_filter_is_applied() {
     let route_table = MemoryRouteTable::new();
@@ -308,12 +308,18 @@ async fn a_topic_filter_is_applied() {
         )
     };
     let topics = filter("legacy-amqp-topic-binding", "eu.#");
-    let source = Source {
+    let source = |filters| Source {
         address: Some("out".into()),
-        filter: Value::Map(vec![filter("selector-filter", "a = 1"), topics.clone()]),
+        filter: Value::Map(filters),
         ..Source::default()
     };
-    let response = client.receiver_of(0, source).await.unwrap();
+    let selected = source(vec![filter("selector-filter", "a = 1"), topics.clone()]);
+    let refused = client.receiver_of(1, selected).await.unwrap_err();
+    assert_eq!(&*refused, "amqp:not-implemented");
+    let response = client
+        .receiver_of(0, source(vec![topics.clone()]))
+        .await
+        .unwrap();
     assert_eq!(response.source.unwrap().filter, Value::Map(vec![topics]));
     client.grant_credit(0, 10).await;
     for topic in ["us.new", "eu.new", "us.old", "eu.old"] {
@@ -330,14 +336,13 @@ async fn a_topic_filter_is_applied() {
     harness.stop().await;
 }
 
-/// The response states neither durability nor filters that the listener does not provide.
+/// The response does not state a durability that the listener does not provide.
 #[tokio::test]
 async fn unsupported_durability_is_downgraded() {
     let requested = Source {
         address: Some("out".into()),
         durable: 2,
         expiry: ExpiryPolicy::Never,
-        filter: Value::Map(vec![(Value::Symbol("f".into()), Value::String("x".into()))]),
         ..Source::default()
     };
     let route_table = MemoryRouteTable::new();
@@ -350,7 +355,6 @@ async fn unsupported_durability_is_downgraded() {
         (source.durable, source.expiry),
         (0, ExpiryPolicy::LinkDetach)
     );
-    assert_eq!(source.filter, Value::Null);
     harness.stop().await;
 }
 

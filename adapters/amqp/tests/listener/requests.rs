@@ -127,6 +127,36 @@ async fn client_replies_to_a_request_from_a_route() {
     harness.stop().await;
 }
 
+/// Two requesters may choose the same message ID, and must not get each other's reply.
+#[tokio::test]
+async fn reply_may_be_correlated_by_message_id() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("price", 8);
+    let harness = Harness::start(route_table, config(&[("price", Pattern::Reply)])).await;
+    let mut client = Client::connect(harness.addr).await;
+    client.receiver(0, "price", 10).await.unwrap();
+    client.attach(relay_attach(1)).await.unwrap();
+    let mut open = Vec::new();
+    for message_id in [Some("same"), Some("same"), None] {
+        let mut request = envelope("?");
+        if let Some(message_id) = message_id {
+            request.headers.push("message-id", message_id).unwrap();
+        }
+        let pending = out.request(request, Instant::now() + TIMEOUT);
+        open.push((pending, client.receive().await.1.properties));
+    }
+    assert_eq!(open[0].1.message_id.as_text(), Some("same"));
+    for (pending, request) in open.into_iter().rev() {
+        let mut response = message("", "4.2");
+        response.properties.to = request.reply_to;
+        response.properties.correlation_id = request.message_id;
+        client.send(1, &response).await;
+        let outcome = timeout(TIMEOUT, pending).await.unwrap();
+        assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");
+    }
+    harness.stop().await;
+}
+
 /// Each message is authorized separately, and a denied one does not close the link.
 #[tokio::test]
 async fn anonymous_relay_routes_each_message() {

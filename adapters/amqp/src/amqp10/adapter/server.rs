@@ -68,6 +68,7 @@ impl Server {
         let stores = listener.options.amqp.durable_terminus == DurableTerminus::Store;
         let shared = ListenerShared {
             requests: Arc::new(PendingRequests::new()),
+            temporary: Arc::default(),
             attachments: Arc::default(),
             termini: config.termini.clone().filter(|_| stores),
             admission: Admission::new(&listener.limits),

@@ -46,6 +46,24 @@ impl AttachRejection {
         )
     }
 
+    /// Creates the rejection for a request that the listener cannot fulfill.
+    pub(super) fn unsupported(description: &str) -> Self {
+        Self::new(
+            RefusedCause::Unsupported,
+            Condition::NotImplemented,
+            description,
+        )
+    }
+
+    /// Creates the rejection for an address that is unknown or must appear so.
+    pub(super) fn no_address() -> Self {
+        Self::new(
+            RefusedCause::NotAuthorized,
+            Condition::NotFound,
+            "no such address",
+        )
+    }
+
     /// Creates the rejection for an attempt to resume a link that is not stored.
     pub(super) fn no_terminus() -> Self {
         let description = "cannot resume the link: no stored terminus exists";
@@ -57,11 +75,11 @@ impl AttachRejection {
 pub(super) enum AuthorizedLink {
     /// The client sends to this address.
     Incoming(Arc<IncomingAddress>, LinkParams),
-    /// The client sends replies to requests from routes.
-    IncomingReplies(LinkParams),
+    /// The client sends replies to this address, which is a temporary queue or belongs to routes.
+    IncomingReplies(Box<str>, LinkParams),
     /// The client sends through the anonymous relay. Each message has its address in `to`.
     Relay(LinkParams),
-    /// The client receives replies to its requests at this dynamic address.
+    /// The client receives replies to its requests from this temporary queue.
     OutgoingReplies(Box<str>, LinkParams),
     /// The client receives the messages of a route.
     Outgoing(ReceiverSpec, LinkParams),
@@ -72,6 +90,8 @@ pub(super) struct ReceiverSpec {
     pub(super) outgoing: Arc<OutgoingAddress>,
     /// The subject filter, on a fan-out address.
     pub(super) topics: SubjectFilter,
+    /// Whether the link gets every message of a queue-like address.
+    pub(super) is_subscriber: bool,
     /// The lifetime of the terminus, if the link is durable.
     lifetime: Option<Lifetime>,
 }
@@ -110,9 +130,22 @@ impl AuthorizedLink {
         match self {
             Self::Incoming(address, _) => LinkAccess::Send(Arc::clone(address)),
             Self::Outgoing(spec, _) => LinkAccess::Receive(Arc::clone(&spec.outgoing)),
-            Self::IncomingReplies(_) | Self::Relay(_) | Self::OutgoingReplies(..) => {
+            Self::IncomingReplies(..) | Self::Relay(_) | Self::OutgoingReplies(..) => {
                 LinkAccess::Any
             }
+        }
+    }
+
+    /// Returns the address of the temporary queue that the link creates.
+    pub(super) fn dynamic_address(&self) -> Option<&str> {
+        match self {
+            Self::IncomingReplies(address, params) => {
+                matches!(params.target, Some(Target::Node { dynamic: true, .. })).then_some(address)
+            }
+            Self::OutgoingReplies(address, params) => {
+                params.source.as_ref()?.dynamic.then_some(address)
+            }
+            Self::Incoming(..) | Self::Relay(_) | Self::Outgoing(..) => None,
         }
     }
 
@@ -121,7 +154,7 @@ impl AuthorizedLink {
         match self {
             Self::Outgoing(spec, _) => Some((&*spec.outgoing.config.address, spec.lifetime?.0)),
             Self::Incoming(..)
-            | Self::IncomingReplies(_)
+            | Self::IncomingReplies(..)
             | Self::Relay(_)
             | Self::OutgoingReplies(..) => None,
         }
@@ -154,8 +187,22 @@ pub(super) fn authorize_attach(
 }
 
 fn unsupported(description: &str) -> Result<AuthorizedLink, AttachRejection> {
-    let (cause, condition) = (RefusedCause::Unsupported, Condition::NotImplemented);
-    Err(AttachRejection::new(cause, condition, description))
+    Err(AttachRejection::unsupported(description))
+}
+
+/// Returns an unguessable address for a temporary queue.
+fn temporary_address() -> Box<str> {
+    format!("reply/{}", random_id()).into()
+}
+
+/// Returns whether a receiver expects every message. JMS clients say so only by a capability.
+pub(super) fn asks_for_topic(source: &Source) -> bool {
+    has_capability(source, "topic") || has_capability(source, "temporary-topic")
+}
+
+fn has_capability(source: &Source, name: &str) -> bool {
+    let mut capabilities = source.capabilities.iter();
+    capabilities.any(|capability| **capability == *name)
 }
 
 /// Authorizes a link on which the client sends.
@@ -187,7 +234,12 @@ fn authorize_sender(
     let address = match &attach.target {
         Some(Target::Coordinator) => return unsupported("transactions are not supported"),
         Some(Target::Node { dynamic: true, .. }) => {
-            return unsupported("dynamic targets are not supported");
+            let address = temporary_address();
+            let mut target = Target::node(Some(&address));
+            if let Target::Node { dynamic, .. } = &mut target {
+                *dynamic = true;
+            }
+            return Ok(AuthorizedLink::IncomingReplies(address, params(target)));
         }
         // Replies may arrive here too, because many clients send everything over one
         // anonymous link.
@@ -202,9 +254,11 @@ fn authorize_sender(
     let Some(address) = address else {
         return unsupported("anonymous relay is disabled; set a target address");
     };
-    if has_request_routes && *address == *shared.requests.address() {
-        let target = Target::node(Some(address));
-        return Ok(AuthorizedLink::IncomingReplies(params(target)));
+    if (has_request_routes && *address == *shared.requests.address())
+        || shared.temporary.find(address).is_some()
+    {
+        let params = params(Target::node(Some(address)));
+        return Ok(AuthorizedLink::IncomingReplies(address.into(), params));
     }
     let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
     let is_allowed = identity.permissions.allows(address, attach.role);
@@ -241,39 +295,35 @@ fn authorize_receiver(
         credit: 0,
         snd_settle_mode: SenderSettleMode::Mixed,
     };
-    if source.dynamic {
+    let address = source.address.as_deref().unwrap_or_default();
+    if source.dynamic || shared.temporary.find(address).is_some() {
         if is_resuming {
             return Err(AttachRejection::no_terminus());
         }
-        // The address is unguessable, and is removed with the link.
-        let address: Box<str> = format!("reply/{}", random_id()).into();
+        topic_filter(&source.filter, false)?;
+        let address = match source.dynamic {
+            true => temporary_address(),
+            false if source.distribution_mode.as_deref() == Some("copy") => {
+                return unsupported("a temporary queue cannot be browsed");
+            }
+            false => address.into(),
+        };
         let source = Source {
             address: Some(address.clone()),
-            dynamic: true,
+            dynamic: source.dynamic,
             ..Source::default()
         };
         return Ok(AuthorizedLink::OutgoingReplies(address, params(source)));
     }
-    let address = source.address.as_deref().unwrap_or_default();
     let mut candidates = shared.outgoing.iter();
     let found =
         candidates.find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
     let is_allowed = found.is_some_and(|outgoing| may_receive(&identity.permissions, outgoing));
     let outgoing = check_access(shared, address, is_allowed, found)?;
-    let mode = if outgoing.is_queue() { "move" } else { "copy" };
-    if source
-        .distribution_mode
-        .as_deref()
-        .is_some_and(|requested| requested != mode)
-    {
-        return unsupported("this address does not support the requested distribution-mode");
-    }
+    let mode = distribution_mode(source, outgoing).map_err(AttachRejection::unsupported)?;
     // A queue-like address sends each message to the next free receiver, so it has no
     // filters.
-    let (topics, filter) = match outgoing.is_queue() {
-        true => (None, Value::Null),
-        false => topic_filter(&source.filter),
-    };
+    let topics = topic_filter(&source.filter, !outgoing.is_queue())?;
     let supports_durability =
         shared.allows_durable_links(identity.principal().as_str()) && outgoing.supports_durable();
     let lifetime = requested_lifetime(source).filter(|_| supports_durability);
@@ -283,7 +333,7 @@ fn authorize_receiver(
     let mut response = Source {
         distribution_mode: Some(mode.into()),
         outcomes: DeliveryState::OUTCOMES.map(Box::from).into(),
-        filter,
+        filter: source.filter.clone(),
         ..non_durable(source.clone())
     };
     if let Some(Lifetime(secs)) = lifetime {
@@ -298,9 +348,35 @@ fn authorize_receiver(
             requested: topics,
             permissions: identity.permissions.clone(),
         },
+        is_subscriber: outgoing.is_queue() && asks_for_topic(source),
         lifetime,
     };
     Ok(AuthorizedLink::Outgoing(spec, params(response)))
+}
+
+/// Returns the distribution mode for a source, or why the address cannot serve it.
+fn distribution_mode(
+    source: &Source,
+    outgoing: &OutgoingAddress,
+) -> Result<&'static str, &'static str> {
+    let is_topic = asks_for_topic(source);
+    let mode = if outgoing.is_queue() && !is_topic {
+        "move"
+    } else {
+        "copy"
+    };
+    let requested = source.distribution_mode.as_deref();
+    if is_topic && requested_lifetime(source).is_some() {
+        Err("durable topic subscriptions are not supported; only a queue keeps messages")
+    } else if is_topic && outgoing.is_request() {
+        Err("each request goes to one receiver; receive from this address as a queue")
+    } else if !outgoing.is_queue() && has_capability(source, "queue") {
+        Err("every receiver gets each message; receive from this address as a topic")
+    } else if requested.is_some_and(|requested| requested != mode) {
+        Err("this address does not support browsing or the requested distribution-mode")
+    } else {
+        Ok(mode)
+    }
 }
 
 /// Returns `found` if the address exists and the client may use it. An unknown address and a denied
@@ -315,25 +391,26 @@ fn check_access<'a, T>(
     if let Some(found) = found.filter(|_| is_allowed) {
         return Ok(found);
     }
-
-    let (condition, text) = match found {
-        Some(_) if shared.config.options.amqp.reveal_auth_errors => (
+    Err(match found {
+        Some(_) if shared.config.options.amqp.reveal_auth_errors => AttachRejection::new(
+            RefusedCause::NotAuthorized,
             Condition::UnauthorizedAccess,
             "access to this address is denied",
         ),
-        _ => (Condition::NotFound, "no such address"),
-    };
-    Err(AttachRejection::new(
-        RefusedCause::NotAuthorized,
-        condition,
-        text,
-    ))
+        _ => AttachRejection::no_address(),
+    })
 }
 
-/// Returns the subject pattern of a supported filter, and the filter set for the response.
-fn topic_filter(requested: &Value) -> (Option<Box<str>>, Value) {
+/// Returns the subject pattern in a filter set, if the address `has_patterns`.
+///
+/// Any other filter refuses the link. Leaving it out of the response is not enough, because JMS
+/// clients do not check that, and would consume the messages that they meant to leave.
+fn topic_filter(
+    requested: &Value,
+    has_patterns: bool,
+) -> Result<Option<Box<str>>, AttachRejection> {
     let Value::Map(pairs) = requested else {
-        return (None, Value::Null);
+        return Ok(None);
     };
     let pattern = |value: &Value| match value {
         Value::Described(described) => match &**described {
@@ -345,13 +422,18 @@ fn topic_filter(requested: &Value) -> (Option<Box<str>>, Value) {
         },
         _ => None,
     };
-    let mut supported = pairs
-        .iter()
-        .filter_map(|pair| Some((pattern(&pair.1)?, pair)));
-    match supported.next() {
-        None => (None, Value::Null),
-        Some((pattern, pair)) => (Some(pattern), Value::Map(vec![pair.clone()])),
+    let mut topics = None;
+    for (name, value) in pairs.iter().filter(|(_, value)| *value != Value::Null) {
+        let supported = pattern(value).filter(|_| has_patterns && topics.is_none());
+        topics = Some(supported.ok_or_else(|| {
+            AttachRejection::unsupported(&format!(
+                "the filter \"{:.64}\" is not supported; instead of a selector, use an address \
+                 whose route has the condition in `when`",
+                name.as_text().unwrap_or_default()
+            ))
+        })?);
     }
+    Ok(topics)
 }
 
 /// Returns the durability that a target requests: 0 for none, 1 for its configuration, 2 for its

@@ -291,7 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 DeliveryResult::Lost
             }
         };
-        self.outgoing.detach_all(&result, &self.shared);
+        self.outgoing.detach_all(&result);
         // Other connections may now take over this one's links, once their pending store writes
         // complete.
         self.attaches.release_all();
@@ -437,8 +437,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.shared.metrics.released.inc();
                     let state = DeliveryState::Released;
                     self.connection.settle(link, &delivery, state);
-                } else if let Some(kind) = self.unrouted.get(&link).copied() {
-                    self.dispatch_unrouted(link, kind, delivery);
+                } else if let Some(kind) = self.unrouted.get(&link).cloned() {
+                    self.dispatch_unrouted(link, &kind, delivery);
                 } else if let Some(incoming) = &mut self.incoming {
                     incoming.offer(link, delivery, now);
                 }
@@ -467,9 +467,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.links.remove(&link);
                 if self.outgoing.contains(link) {
                     self.outgoing
-                        .detach(link, is_closed, &DeliveryResult::Detached, &self.shared);
+                        .detach(link, is_closed, &DeliveryResult::Detached);
                 } else if let Some(incoming) = &mut self.incoming {
                     incoming.detach(link);
+                }
+                for receiver in self.outgoing.delete_temporary(link) {
+                    let description = "the temporary queue was deleted";
+                    let error = ErrorBody::new(Condition::ResourceDeleted, description);
+                    self.connection.detach(receiver, Some(error));
                 }
             }
             Event::Closed(error) => {
@@ -486,7 +491,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let metrics = &self.shared.metrics;
         while let Some(settled) = incoming.next_settled() {
             if let Some((address, message)) = settled.reply
-                && !self.outgoing.reply(&address, message)
+                && !(self.shared.temporary.find(&address)).is_some_and(|queue| queue.push(message))
             {
                 metrics.reply_undeliverable.inc();
             }

@@ -4,7 +4,7 @@
 mod durable;
 mod streams;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -18,6 +18,7 @@ use weida_bridge::adapter::clients::ClientLoad;
 use weida_bridge::{BoxFuture, Outcome, Refusal};
 
 use self::streams::{OutgoingStreams, StreamSteps};
+use super::attach::AttachRejection;
 use super::durable_link::{
     DurableLink, LocalUnsettled, ReadyTransfer, RemoteUnsettled, StoreWrite,
 };
@@ -25,12 +26,10 @@ use super::pending_attach::AcquiredLink;
 use super::shared::ListenerShared;
 use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;
 use crate::amqp10::routes::listener::{
-    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, SubjectFilter, UnsettledDelivery,
+    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, SubjectFilter, Subscriber,
+    TemporaryQueue, UnsettledDelivery,
 };
 use crate::amqp10::state::{Connection, LinkId};
-
-/// The maximum number of replies per link that wait for credit.
-const MAX_REPLIES: usize = 1024;
 
 /// The outcome of a message that is sent pre-settled.
 const PRESETTLED_OUTCOME: Outcome = Outcome::Published {
@@ -56,8 +55,10 @@ enum LinkFeed {
     Durable(Box<DurableLink>),
     /// A fan-out address, where each message goes to all receivers whose filter matches.
     FanOut(Arc<OutgoingAddress>, CopyReceiver),
-    /// A dynamic address for replies to the client's own requests.
-    Replies(Box<str>),
+    /// A queue-like address, from which this link gets every message.
+    Topic(Arc<OutgoingAddress>, Arc<Subscriber>),
+    /// One of the client's temporary queues.
+    Temporary(Arc<TemporaryQueue>),
 }
 
 /// Unsettled messages by link and delivery ID.
@@ -71,8 +72,8 @@ pub(super) struct OutgoingLinks {
     links: BTreeMap<LinkId, OutgoingLink>,
     /// Whether a link was attached or detached since [`Self::changed_addresses`] was called.
     have_links_changed: bool,
-    /// The links of the dynamic reply addresses.
-    replies: HashMap<Box<str>, LinkId>,
+    /// The client's temporary queues, by the link that created them.
+    temporary: BTreeMap<LinkId, Arc<TemporaryQueue>>,
     /// The messages that the client has not settled.
     in_flight: InFlight,
     /// The bytes of messages that are in the store or being written to it. Other messages count
@@ -98,7 +99,6 @@ struct OutgoingLink {
     /// Whether the link may pull another message from its route.
     can_pull: bool,
     credit: u32,
-    replies: VecDeque<Bytes>,
 }
 
 impl OutgoingLink {
@@ -124,37 +124,29 @@ impl OutgoingLink {
         };
     }
 
-    fn poll_next(
-        &mut self,
-        link: LinkId,
-        client: u64,
-        budget: &ByteBudget,
-        cx: &mut Context<'_>,
-    ) -> Poll<OutgoingWork> {
+    fn poll_next(&mut self, link: LinkId, client: u64, cx: &mut Context<'_>) -> Poll<OutgoingWork> {
         if !(self.can_send || self.can_pull) {
             return Poll::Pending;
         }
-        let source = match &mut self.feed {
-            LinkFeed::Queue(source) => source,
+        let (source, subscriber) = match &mut self.feed {
+            LinkFeed::Queue(source) => (source, None),
+            LinkFeed::Topic(source, subscriber) => (source, Some(&**subscriber)),
             LinkFeed::Durable(_) if self.can_send => {
                 return Poll::Ready(OutgoingWork::Stored(link));
             }
-            LinkFeed::Durable(durable) => &mut durable.address,
+            LinkFeed::Durable(durable) => (&mut durable.address, None),
             LinkFeed::FanOut(_, copies) => {
                 let copy = ready!(copies.poll_next(cx));
                 return copy.map_or(Poll::Pending, |copy| {
                     Poll::Ready(OutgoingWork::Copied(link, copy))
                 });
             }
-            LinkFeed::Replies(_) => {
-                let Some(message) = self.replies.pop_front() else {
-                    return Poll::Pending;
-                };
-                budget.release(message.len());
+            LinkFeed::Temporary(queue) => {
+                let message = ready!(queue.poll_next(cx));
                 return Poll::Ready(OutgoingWork::Reply(link, message));
             }
         };
-        let delivery = ready!(source.poll_next(client, self.credit, cx));
+        let delivery = ready!(source.poll_next(client, subscriber, self.credit, cx));
         Poll::Ready(OutgoingWork::Routed(link, Arc::clone(source), delivery))
     }
 
@@ -199,16 +191,61 @@ impl OutgoingLinks {
             can_send: false,
             can_pull: false,
             credit: 0,
-            replies: VecDeque::new(),
         };
         self.links.insert(link, state);
         self.have_links_changed = true;
     }
 
-    /// Adds a link that receives replies at a dynamic address.
-    pub(super) fn attach_replies(&mut self, link: LinkId, address: Box<str>) {
-        self.replies.insert(address.clone(), link);
-        self.insert(link, LinkFeed::Replies(address));
+    /// Creates a temporary queue that ends with `link`.
+    pub(super) fn create_temporary(
+        &mut self,
+        link: LinkId,
+        address: &str,
+        shared: &ListenerShared,
+    ) {
+        let queue = (shared.temporary).create(address.into(), &self.budget, &shared.metrics);
+        self.temporary.insert(link, queue);
+    }
+
+    /// Adds a link that receives from one of the client's temporary queues.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such queue, or if it has a receiver and `is_topic` is set.
+    pub(super) fn attach_temporary(
+        &mut self,
+        link: LinkId,
+        address: &str,
+        is_topic: bool,
+    ) -> Result<(), AttachRejection> {
+        let mut queues = self.temporary.values();
+        let queue = queues.find(|queue| *queue.address == *address);
+        let queue = queue.ok_or_else(AttachRejection::no_address)?;
+        if is_topic && self.receivers_of(queue).next().is_some() {
+            let description = "a temporary topic can have only one subscriber";
+            return Err(AttachRejection::unsupported(description));
+        }
+        self.insert(link, LinkFeed::Temporary(Arc::clone(queue)));
+        Ok(())
+    }
+
+    /// Deletes the temporary queue that `link` created. Returns the links that still receive from it.
+    pub(super) fn delete_temporary(&mut self, link: LinkId) -> Vec<LinkId> {
+        let queue = self.temporary.remove(&link);
+        queue.map_or_else(Vec::new, |queue| self.receivers_of(&queue).collect())
+    }
+
+    fn receivers_of(&self, queue: &Arc<TemporaryQueue>) -> impl Iterator<Item = LinkId> {
+        self.links.iter().filter_map(move |(link, state)| {
+            matches!(&state.feed, LinkFeed::Temporary(own) if Arc::ptr_eq(own, queue))
+                .then_some(*link)
+        })
+    }
+
+    /// Adds a link that gets every message of a queue-like address.
+    pub(super) fn subscribe(&mut self, link: LinkId, source: Arc<OutgoingAddress>) {
+        let subscriber = source.subscribe(self.client);
+        self.insert(link, LinkFeed::Topic(source, subscriber));
     }
 
     /// Adds a link that receives from a route. Returns the local unsettled state for the response.
@@ -261,13 +298,7 @@ impl OutgoingLinks {
 
     /// Removes a link, and returns its unsettled messages to their address. A durable link retains
     /// them, unless `is_closed` is set because the client closed it permanently.
-    pub(super) fn detach(
-        &mut self,
-        link: LinkId,
-        is_closed: bool,
-        disposition: &DeliveryResult,
-        shared: &ListenerShared,
-    ) {
+    pub(super) fn detach(&mut self, link: LinkId, is_closed: bool, disposition: &DeliveryResult) {
         let Some(state) = self.links.remove(&link) else {
             return;
         };
@@ -303,21 +334,17 @@ impl OutgoingLinks {
                     _ => self.detached.push((durable, is_closed)),
                 }
             }
-            LinkFeed::Replies(address) => {
-                self.replies.remove(&address);
-                let bytes = state.replies.iter().map(Bytes::len);
-                self.budget.release(bytes.sum());
-                let lost = state.replies.len() as u64;
-                shared.metrics.reply_undeliverable.inc_by(lost);
-            }
+            LinkFeed::Topic(source, subscriber) => source.unsubscribe(self.client, &subscriber),
+            LinkFeed::Temporary(_) => {}
         }
     }
 
     /// Detaches all links.
-    pub(super) fn detach_all(&mut self, disposition: &DeliveryResult, shared: &ListenerShared) {
+    pub(super) fn detach_all(&mut self, disposition: &DeliveryResult) {
+        self.temporary.clear();
         let links: Vec<LinkId> = self.links.keys().copied().collect();
         for link in links {
-            self.detach(link, false, disposition, shared);
+            self.detach(link, false, disposition);
         }
     }
 
@@ -344,20 +371,6 @@ impl OutgoingLinks {
         }
     }
 
-    /// Queues a reply. Returns `false` if the address is unknown or its queue is full.
-    pub(super) fn reply(&mut self, address: &str, message: Bytes) -> bool {
-        let link = self.replies.get(address);
-        let state = link.and_then(|link| self.links.get_mut(link));
-        let Some(state) = state.filter(|state| state.replies.len() < MAX_REPLIES) else {
-            return false;
-        };
-        if !self.budget.try_reserve(message.len()) {
-            return false;
-        }
-        state.replies.push_back(message);
-        true
-    }
-
     /// Polls for the next message or chunk. Returns `Pending` also if no link can send.
     pub(super) fn poll_next(&mut self, mode: SendMode, cx: &mut Context<'_>) -> Poll<OutgoingWork> {
         if let Poll::Ready(Some(written)) = self.writes.poll_next_unpin(cx) {
@@ -379,7 +392,7 @@ impl OutgoingLinks {
             .map(|last| (Bound::Unbounded, Bound::Included(last)));
         for range in std::iter::once((after, Bound::Unbounded)).chain(before) {
             for (link, state) in self.links.range_mut(range) {
-                if let Poll::Ready(next) = state.poll_next(*link, self.client, &self.budget, cx) {
+                if let Poll::Ready(next) = state.poll_next(*link, self.client, cx) {
                     self.last = Some(*link);
                     return Poll::Ready(next);
                 }
@@ -527,11 +540,11 @@ impl OutgoingLinks {
     /// Returns the source address of each link, if the links have changed since the last call.
     pub(super) fn changed_addresses(&mut self) -> Option<Vec<String>> {
         let address = |link: &OutgoingLink| match &link.feed {
-            LinkFeed::Queue(source) | LinkFeed::FanOut(source, _) => {
+            LinkFeed::Queue(source) | LinkFeed::FanOut(source, _) | LinkFeed::Topic(source, _) => {
                 source.config.address.to_string()
             }
             LinkFeed::Durable(durable) => durable.address.config.address.to_string(),
-            LinkFeed::Replies(address) => address.to_string(),
+            LinkFeed::Temporary(queue) => queue.address.to_string(),
         };
         let has_changed = std::mem::take(&mut self.have_links_changed);
         has_changed.then(|| self.links.values().map(address).collect())

@@ -14,7 +14,9 @@ use crate::amqp10::Permissions;
 use crate::amqp10::codec::Role;
 use crate::amqp10::config::listener::{ListenerSettings, strip_slash};
 use crate::amqp10::metrics::ListenerMetrics;
-use crate::amqp10::routes::listener::{IncomingAddress, OutgoingAddress, PendingRequests};
+use crate::amqp10::routes::listener::{
+    IncomingAddress, OutgoingAddress, PendingRequests, TemporaryQueues,
+};
 use crate::amqp10::termini::{Attachments, TerminusRegistry};
 
 /// The principal of an unauthenticated client.
@@ -33,6 +35,7 @@ pub(crate) struct ListenerShared {
     pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
     /// The requests that wait for a reply from a client.
     pub(crate) requests: Arc<PendingRequests>,
+    pub(crate) temporary: Arc<TemporaryQueues>,
     /// The attached links of all connections.
     pub(crate) attachments: Arc<Attachments>,
     /// The durable links, if the listener supports them.

@@ -143,7 +143,7 @@ impl Intake<'_> {
             .is_request
             .then(|| ReplyTo::from_request(&message.properties))
             .flatten();
-        // A listener sends replies only to the requester's own links.
+        // A listener sends replies only to its clients' temporary queues.
         if let (Origin::Broker { reply_node }, Some(reply_to)) = (self.origin, &reply_to) {
             let address = &reply_to.address;
             let Some(node) = reply_node(address) else {

@@ -20,6 +20,7 @@ use weida_bridge::{
 pub(crate) use self::body::set_streamed_kind;
 pub(crate) use self::headers::{PropertyMapper, from_envelope};
 use self::headers::{from_headers, set_text};
+pub(crate) use self::value_text::to_text;
 use crate::amqp10::codec::{
     BodyKind, Condition, DeliveryState, ErrorBody, Message, MessageProperties, Section, Value,
     encode_body_header,
@@ -93,6 +94,16 @@ fn from_reply(reply: &Reply) -> Message {
         set_text(&mut message, PEER, &peer.to_string());
     }
     message
+}
+
+/// Encodes a message that one client sends to another's temporary queue, without the headers that
+/// no sender may set.
+pub(crate) fn sanitize_reply(message: Message) -> Result<Bytes, DropCause> {
+    let correlation = message.properties.correlation_id.clone();
+    let reply = to_reply(message).map_err(|_too_large| DropCause::HeadersTooLarge)?;
+    let mut message = from_reply(&reply);
+    message.properties.correlation_id = correlation;
+    Ok(encode_message(&message))
 }
 
 /// The address and correlation ID for the reply to a request.

@@ -8,7 +8,9 @@ use weida_bridge::metrics::RefusedOp;
 use super::Driver;
 use super::unrouted::UnroutedLink;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target, Value};
-use crate::amqp10::listener::attach::{AttachRejection, AuthorizedLink, authorize_attach};
+use crate::amqp10::listener::attach::{
+    AttachRejection, AuthorizedLink, asks_for_topic, authorize_attach,
+};
 use crate::amqp10::listener::durable_link::RemoteUnsettled;
 use crate::amqp10::listener::pending_attach::CompletedAttach;
 use crate::amqp10::state::LinkId;
@@ -51,7 +53,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Ok(acquired) => acquired,
             Err(rejection) => return self.reject_attach(link, &attach, rejection),
         };
-        self.links.insert(link, authorized.access());
+        let access = authorized.access();
+        if let Some(address) = authorized.dynamic_address() {
+            self.outgoing.create_temporary(link, address, &self.shared);
+        }
         match authorized {
             AuthorizedLink::Incoming(address, params) => {
                 if let Some(incoming) = &mut self.incoming {
@@ -66,8 +71,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.connection.stream_above(link, streaming.above_bytes());
                 }
             }
-            AuthorizedLink::IncomingReplies(params) => {
-                self.unrouted.insert(link, UnroutedLink::Replies);
+            AuthorizedLink::IncomingReplies(address, params) => {
+                self.unrouted.insert(link, UnroutedLink::Replies(address));
                 self.connection.accept(link, params);
             }
             AuthorizedLink::Relay(params) => {
@@ -75,7 +80,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.connection.accept(link, params);
             }
             AuthorizedLink::OutgoingReplies(address, params) => {
-                self.outgoing.attach_replies(link, address);
+                let is_topic = attach.source.as_ref().is_some_and(asks_for_topic);
+                if let Err(rejection) = self.outgoing.attach_temporary(link, &address, is_topic) {
+                    self.attaches.release(link, false);
+                    return self.reject_attach(link, &attach, rejection);
+                }
+                self.connection.accept(link, params);
+            }
+            AuthorizedLink::Outgoing(spec, params) if spec.is_subscriber => {
+                self.outgoing.subscribe(link, spec.outgoing);
                 self.connection.accept(link, params);
             }
             AuthorizedLink::Outgoing(spec, params) => {
@@ -94,6 +107,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 );
             }
         }
+        self.links.insert(link, access);
         // A reload may have happened while the link was being acquired.
         self.detach_if_denied(link);
     }

@@ -1,4 +1,4 @@
-//! Incoming links that belong to no single route: reply links and the anonymous relay.
+//! Incoming links that belong to no single route: those for replies, and the anonymous relay.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -7,15 +7,15 @@ use weida_bridge::{DropCause, Rejection};
 
 use super::Driver;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, Role};
-
+use crate::amqp10::routes::mapping::{rejected, sanitize_reply};
 use crate::amqp10::state::{Delivery, LinkId};
 use crate::metrics::add;
 
 /// The kind of an incoming link without a route of its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum UnroutedLink {
-    /// A link that carries replies to requests.
-    Replies,
+    /// A link that carries replies: to the requests of routes, or to a temporary queue.
+    Replies(Box<str>),
     /// An anonymous relay link. Each message has its address in `to`.
     Relay,
 }
@@ -25,7 +25,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn dispatch_unrouted(
         &mut self,
         link: LinkId,
-        kind: UnroutedLink,
+        kind: &UnroutedLink,
         delivery: Delivery,
     ) {
         let message = match delivery.format {
@@ -38,12 +38,24 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             let state = DeliveryState::Rejected(Some(error));
             return self.connection.settle(link, &delivery, state);
         };
-        let to = message.properties.to.clone().unwrap_or_default();
+        let to = match kind {
+            UnroutedLink::Replies(address) => address.clone(),
+            UnroutedLink::Relay => message.properties.to.clone().unwrap_or_default(),
+        };
         let requests = &self.shared.requests;
-        if kind == UnroutedLink::Replies || *to == *requests.address() {
+        if *to == *requests.address() {
             let is_orphan = !requests.complete(message);
             add(&self.shared.metrics.reply_orphan, is_orphan);
             let state = DeliveryState::Accepted;
+            return self.connection.settle(link, &delivery, state);
+        }
+        if let Some(queue) = self.shared.temporary.find(&to) {
+            let reply = sanitize_reply(message);
+            let state = match reply.map(|reply| queue.push(reply)) {
+                Ok(true) => DeliveryState::Accepted,
+                Ok(false) => rejected(DropCause::QueueFull),
+                Err(cause) => rejected(cause),
+            };
             return self.connection.settle(link, &delivery, state);
         }
         let (shared, identity) = (&self.shared, self.identity.as_ref());

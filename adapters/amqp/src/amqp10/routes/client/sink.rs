@@ -381,8 +381,10 @@ impl SendingLink<'_> {
             // The same for every attempt, so that a consumer can recognize a duplicate.
             message.properties.message_id = Value::String(envelope.id.to_string().into());
         }
-        let requests = self.replies.as_ref();
-        let correlation = requests.map(|requests| requests.set_reply_properties(&mut message));
+        let correlation = self.replies.as_ref().map(|requests| {
+            let owner = (writer.sink.completer(), delivery.id);
+            requests.register(&mut message, owner, config.route.max_message_bytes)
+        });
         let bytes = encode_message(&message);
         let size = bytes.len();
         let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;
@@ -400,10 +402,6 @@ impl SendingLink<'_> {
             return self
                 .completed
                 .push((delivery.id, Outcome::Published { copies, dropped }));
-        }
-        if let Some((requests, correlation)) = requests.zip(correlation.clone()) {
-            let request = (writer.sink.completer(), delivery.id);
-            requests.register(correlation, request, config.route.max_message_bytes);
         }
         writer.metrics.status.in_flight().inc();
         let sent = InFlight {

@@ -1,7 +1,8 @@
 //! Requests that wait for a reply from an AMQP 1.0 responder.
 //!
 //! Each request carries the reply address and an unguessable correlation ID. The reply may
-//! arrive on any link or connection.
+//! arrive on any link or connection. Many JMS services put the request's message ID into their
+//! reply instead, so each open request has a different one.
 
 use std::collections::HashMap;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use weida_bridge::{Completer, DeliveryId};
 
 use crate::amqp10::codec::{Message, Value};
-use crate::amqp10::routes::mapping::to_outcome;
+use crate::amqp10::routes::mapping::{to_outcome, to_text};
 use crate::text::random_id;
 
 /// The smallest number of requests at which those that timed out are removed.
@@ -27,7 +28,19 @@ pub(crate) struct PendingRequests {
 struct RequestTable {
     /// By correlation ID.
     requests: HashMap<Box<str>, OpenRequest>,
+    /// The correlation IDs of the requests that have kept their own message ID, by that ID.
+    correlations: HashMap<Box<str>, Box<str>>,
     sweep_at: usize,
+}
+
+impl RequestTable {
+    fn remove(&mut self, correlation: &str) -> Option<OpenRequest> {
+        let request = self.requests.remove(correlation)?;
+        if let Some(message_id) = &request.message_id {
+            self.correlations.remove(message_id);
+        }
+        Some(request)
+    }
 }
 
 #[derive(Debug)]
@@ -35,6 +48,8 @@ struct OpenRequest {
     completer: Completer,
     id: DeliveryId,
     max_reply_bytes: usize,
+    /// The key in [`RequestTable::correlations`].
+    message_id: Option<Box<str>>,
 }
 
 impl PendingRequests {
@@ -53,45 +68,60 @@ impl PendingRequests {
         &self.address
     }
 
-    /// Sets the reply address and a new correlation ID, which it returns.
-    pub(crate) fn set_reply_properties(&self, request: &mut Message) -> Box<str> {
-        let correlation = random_id();
-        request.properties.reply_to = Some(self.address.clone());
-        request.properties.correlation_id = Value::String(correlation.clone());
-        correlation
-    }
-
-    /// Records a request that is being sent.
+    /// Records a request that is about to be sent, and sets its reply address and a new correlation
+    /// ID, which it returns. That also replaces a message ID that is missing or not unique.
     pub(crate) fn register(
         &self,
-        correlation: Box<str>,
+        request: &mut Message,
         (completer, id): (Completer, DeliveryId),
         max_reply_bytes: usize,
-    ) {
-        let mut table = self.table.lock();
-        if table.requests.len() >= table.sweep_at {
-            table
-                .requests
-                .retain(|_, request| request.completer.is_pending(request.id));
-            table.sweep_at = MIN_SWEEP_THRESHOLD.max(2 * table.requests.len());
+    ) -> Box<str> {
+        let RequestTable {
+            requests,
+            correlations,
+            sweep_at,
+        } = &mut *self.table.lock();
+        if requests.len() >= *sweep_at {
+            requests.retain(|_, request| request.completer.is_pending(request.id));
+            correlations.retain(|_, correlation| requests.contains_key(correlation));
+            *sweep_at = MIN_SWEEP_THRESHOLD.max(2 * requests.len());
+        }
+        let (correlation, properties) = (random_id(), &mut request.properties);
+        properties.reply_to = Some(self.address.clone());
+        properties.correlation_id = Value::String(correlation.clone());
+        let message_id = Some(Box::<str>::from(to_text(&properties.message_id).0)).filter(|id| {
+            !id.is_empty() && !correlations.contains_key(id) && !requests.contains_key(id)
+        });
+        match &message_id {
+            Some(message_id) => drop(correlations.insert(message_id.clone(), correlation.clone())),
+            None => properties.message_id = properties.correlation_id.clone(),
         }
         let request = OpenRequest {
             completer,
             id,
             max_reply_bytes,
+            message_id,
         };
-        table.requests.insert(correlation, request);
+        requests.insert(correlation.clone(), request);
+        correlation
     }
 
     /// Forgets a request that will get no reply.
     pub(crate) fn remove(&self, correlation: &str) {
-        self.table.lock().requests.remove(correlation);
+        self.table.lock().remove(correlation);
     }
 
     /// Completes the request that `reply` belongs to. Returns `false` if none is open.
     pub(crate) fn complete(&self, reply: Message) -> bool {
-        let correlation = reply.properties.correlation_id.as_text();
-        let Some(request) = correlation.and_then(|id| self.table.lock().requests.remove(id)) else {
+        let request = {
+            let (id, mut table) = (
+                to_text(&reply.properties.correlation_id).0,
+                self.table.lock(),
+            );
+            let correlation = table.correlations.get(&*id).cloned();
+            table.remove(correlation.as_deref().unwrap_or(&id))
+        };
+        let Some(request) = request else {
             return false;
         };
         let outcome = to_outcome(reply, request.max_reply_bytes);
@@ -108,7 +138,7 @@ impl PendingRequests {
 
     /// Completes all requests as indeterminate, because the reply address is gone.
     pub(crate) fn abandon(&self) {
-        for (_, request) in self.table.lock().requests.drain() {
+        for (_, request) in std::mem::take(&mut *self.table.lock()).requests {
             request
                 .completer
                 .complete([(request.id, weida_bridge::Outcome::Indeterminate)]);

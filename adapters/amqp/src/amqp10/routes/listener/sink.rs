@@ -4,6 +4,7 @@
 //! receiver does not accept is returned to its route, which retries it in order. Only two kinds of
 //! messages are queued here: those stored for durable links, which the route considers delivered,
 //! and those that one client declined as `undeliverable-here` while another may still accept them.
+//! A receiver that asks for a topic gets its own copy instead; see [`Subscribers`].
 //!
 //! On a fan-out address every receiver gets a copy, and a receiver that is too slow misses it.
 
@@ -29,7 +30,9 @@ use weida_bridge::{
 
 use super::copies::{ByteBudget, CopyReceiver, CopySender, SubjectFilter, copy_channel};
 use super::requests::PendingRequests;
-use super::unsettled::{DeliveryOwner, DeliveryResult, UnsettledDelivery};
+use super::unsettled::{
+    DeliveryOwner, DeliveryResult, Subscriber, SubscriberCopy, Subscribers, UnsettledDelivery,
+};
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
 use crate::amqp10::config::listener::{EgressRoute, MAX_BUFFERED_BYTES};
@@ -80,9 +83,16 @@ struct AddressQueue {
     retry_timer: Option<Pin<Box<Sleep>>>,
     /// The client of each attached link.
     receivers: Vec<u64>,
+    /// The attached links that get every message.
+    subscribers: Subscribers,
 }
 
 impl AddressQueue {
+    /// Returns the number of links that compete for messages.
+    const fn competitors(&self) -> usize {
+        self.receivers.len().saturating_sub(self.subscribers.len())
+    }
+
     fn is_full(&self) -> bool {
         self.returned.len() >= MAX_RETURNED
             || self.returned_bytes >= MAX_RETURNED_BYTES
@@ -175,13 +185,14 @@ impl OutgoingAddress {
                 dead_letters: VecDeque::new(),
                 retry_timer: None,
                 receivers: Vec::new(),
+                subscribers: Subscribers::default(),
             }),
             wakers: Arc::default(),
             copies: Mutex::default(),
             taken: Notify::new(),
             dead_letter_queued: Notify::new(),
         };
-        address.report_receivers(0);
+        address.report_receivers(&address.queue.lock());
         Ok(address)
     }
 
@@ -222,8 +233,26 @@ impl OutgoingAddress {
         });
         let mut queue = self.queue.lock();
         queue.receivers.push(client);
-        self.report_receivers(queue.receivers.len());
+        self.report_receivers(&queue);
         copies
+    }
+
+    /// Registers a link of `client` that gets every message of a queue-like address.
+    pub(crate) fn subscribe(&self, client: u64) -> Arc<Subscriber> {
+        let mut queue = self.queue.lock();
+        queue.receivers.push(client);
+        let subscriber = queue.subscribers.add(Arc::clone(&self.wakers).into());
+        self.report_receivers(&queue);
+        subscriber
+    }
+
+    /// Unregisters a subscriber's link, whose unsettled messages were already returned.
+    pub(crate) fn unsubscribe(&self, client: u64, subscriber: &Arc<Subscriber>) {
+        self.queue.lock().subscribers.remove(subscriber);
+        for copy in subscriber.close() {
+            self.on_settled(copy, &DeliveryResult::Unsent, client);
+        }
+        self.detach(client);
     }
 
     /// Unregisters a link of `client`, whose unsettled messages were already returned.
@@ -246,11 +275,12 @@ impl OutgoingAddress {
             self.completer
                 .complete(unsent.map(|unsent| (unsent.id, Outcome::Unavailable)));
         }
-        self.report_receivers(queue.receivers.len());
+        self.report_receivers(queue);
         self.wake();
     }
 
-    fn report_receivers(&self, receivers: usize) {
+    fn report_receivers(&self, queue: &AddressQueue) {
+        let receivers = queue.receivers.len();
         // A fan-out without receivers is not an outage.
         self.completer
             .set_state(match receivers > 0 || self.config.fans_out {
@@ -262,7 +292,7 @@ impl OutgoingAddress {
         self.completer.set_has_consumers(receivers > 0);
         // Competing receivers overtake each other.
         self.completer
-            .set_preserves_order(receivers < 2 || self.config.fans_out);
+            .set_preserves_order(queue.competitors() < 2 || self.config.fans_out);
         if receivers > 0 {
             self.completer.retry_now();
         }
@@ -272,6 +302,7 @@ impl OutgoingAddress {
     pub(crate) fn poll_next(
         &self,
         client: u64,
+        subscriber: Option<&Subscriber>,
         credit: u32,
         cx: &Context<'_>,
     ) -> Poll<UnsettledDelivery> {
@@ -281,6 +312,12 @@ impl OutgoingAddress {
             if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
                 wakers.push(cx.waker().clone());
             }
+        }
+        if let Some(copy) = subscriber.and_then(Subscriber::pop) {
+            return Poll::Ready(copy);
+        }
+        if subscriber.is_some() && queue.competitors() > 0 {
+            return Poll::Pending;
         }
         let wake_all = Waker::from(Arc::clone(&self.wakers));
         let cx = &mut Context::from_waker(&wake_all);
@@ -292,12 +329,13 @@ impl OutgoingAddress {
             }
             return Poll::Ready(message);
         }
-        if was_full {
+        if was_full || queue.subscribers.poll_room(subscriber, cx).is_pending() {
             return Poll::Pending;
         }
         loop {
             while let Some(delivery) = queue.unsent.pop_front() {
-                if let Some(message) = self.prepare(delivery) {
+                let message = self.prepare(delivery);
+                if let Some(message) = message.and_then(|next| self.copy(queue, next, subscriber)) {
                     return Poll::Ready(message);
                 }
             }
@@ -310,6 +348,30 @@ impl OutgoingAddress {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Gives the subscribers their copies of a new message. Returns the message for the link that
+    /// took it from the route, which is a copy if that is the subscriber `taker`.
+    fn copy(
+        &self,
+        queue: &mut AddressQueue,
+        message: UnsettledDelivery,
+        taker: Option<&Subscriber>,
+    ) -> Option<UnsettledDelivery> {
+        let others = queue.subscribers.len() - usize::from(taker.is_some());
+        let (DeliveryOwner::Route { id, key }, 1..) = (&message.owner, others) else {
+            return Some(message);
+        };
+        // A streamed body can be read only once.
+        if message.envelope.body.is_some() {
+            self.metrics.copies_dropped.inc_by(others as u64);
+            return Some(message);
+        }
+        let delivery = taker.map(|_| Arc::new((*id, *key)));
+        let missed = queue.subscribers.copy(&message, delivery.as_ref());
+        self.metrics.copies_dropped.inc_by(missed as u64);
+        self.wake();
+        taker.map_or(Some(message), Subscriber::pop)
     }
 
     /// Renders the subject of a delivery, or rejects the delivery.
@@ -390,7 +452,14 @@ impl OutgoingAddress {
         }
         self.metrics.returned.inc();
         message.delivery_count += u32::from(!is_unprocessed);
-        if is_declined {
+        let is_copy = matches!(message.owner, DeliveryOwner::Subscriber(_));
+        if is_copy && is_declined {
+            return self.fail(message, Outcome::Refused(Refusal::Rejected), detail);
+        } else if is_copy && state.is_some() {
+            if let Some(message) = SubscriberCopy::enqueue(message) {
+                return self.fail(message, Outcome::Unavailable, detail);
+            }
+        } else if is_declined {
             message.declined_by.push(client);
             self.decline(&mut self.queue.lock(), message);
         } else if message.is_stored() {
@@ -429,6 +498,11 @@ impl OutgoingAddress {
         match message.owner {
             DeliveryOwner::Route { id, .. } => self.completer.complete([(id, outcome)]),
             DeliveryOwner::Store(row) => row.delete(),
+            DeliveryOwner::Subscriber(copy) => {
+                if let Some(delivery) = &copy.delivery {
+                    self.completer.complete([(delivery.0, outcome)]);
+                }
+            }
         }
     }
 
@@ -445,10 +519,18 @@ impl OutgoingAddress {
     fn fail_locked(
         &self,
         queue: &mut AddressQueue,
-        message: UnsettledDelivery,
+        mut message: UnsettledDelivery,
         outcome: Outcome,
         detail: impl std::fmt::Display,
     ) {
+        if let DeliveryOwner::Subscriber(copy) = &mut message.owner {
+            // The message has failed only if this is its last copy, and none was accepted.
+            let last = copy.delivery.take().and_then(Arc::into_inner);
+            let Some((id, key)) = last.filter(|(id, _)| self.completer.is_pending(*id)) else {
+                return;
+            };
+            message.owner = DeliveryOwner::Route { id, key };
+        }
         let reason = self.reason(detail);
         let DeliveryOwner::Route { id, key } = message.owner else {
             let cause = match outcome {
@@ -487,6 +569,8 @@ impl OutgoingAddress {
             DeliveryOwner::Route { id, .. } => self.completer.complete([(id, Outcome::Stored)]),
             // The message has moved to another durable link.
             DeliveryOwner::Store(older) => older.delete(),
+            // A subscriber's link is never durable.
+            DeliveryOwner::Subscriber(_) => {}
         }
     }
 
@@ -510,15 +594,11 @@ impl OutgoingAddress {
         now: Instant,
     ) -> Option<Bytes> {
         let mut request = Self::build_message(delivery, now)?;
-        let correlation = requests.set_reply_properties(&mut request);
         if let DeliveryOwner::Route { id, .. } = delivery.owner {
-            requests.register(
-                correlation.clone(),
-                (self.completer.clone(), id),
-                max_reply_bytes,
-            );
+            let owner = (self.completer.clone(), id);
+            let correlation = requests.register(&mut request, owner, max_reply_bytes);
+            delivery.request = Some((Arc::clone(requests), correlation));
         }
-        delivery.request = Some((Arc::clone(requests), correlation));
         Some(encode_message(&request))
     }
 

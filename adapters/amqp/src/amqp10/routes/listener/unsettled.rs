@@ -1,9 +1,12 @@
 //! An outgoing message that is not settled yet, and the receiver's disposition of it.
 
+mod subscribers;
+
 use std::sync::Arc;
 
 use weida_bridge::{DeliveryId, Envelope};
 
+pub(crate) use self::subscribers::{Subscriber, SubscriberCopy, Subscribers};
 use super::requests::PendingRequests;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::termini::{MessageRow, StoredRow};
@@ -32,6 +35,8 @@ pub(super) enum DeliveryOwner {
     Route { id: DeliveryId, key: u64 },
     /// The store of durable links. The route considers the message delivered.
     Store(StoredRow),
+    /// A topic subscriber, which has its own copy.
+    Subscriber(SubscriberCopy),
 }
 
 /// The result of sending a message to a receiver.

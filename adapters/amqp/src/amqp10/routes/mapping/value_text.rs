@@ -9,7 +9,7 @@ use crate::amqp10::codec::Value;
 use crate::text::{base64url, from_base64url};
 
 /// Returns the text form of a value, and its type.
-pub(super) fn to_text(value: &Value) -> (Cow<'_, str>, HeaderType) {
+pub(crate) fn to_text(value: &Value) -> (Cow<'_, str>, HeaderType) {
     let (text, letter) = match value {
         Value::String(text) => return (Cow::Borrowed(text), HeaderType::TEXT),
         Value::Null => (String::new(), b'V'),

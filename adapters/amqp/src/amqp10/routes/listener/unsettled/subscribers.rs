@@ -1,0 +1,171 @@
+//! The topic subscribers of a queue-like address, such as JMS consumers of a `Topic`.
+//!
+//! Each subscriber gets its own copy of every message. The first to accept its copy completes the
+//! message, which returns to its route if none does. While the address also has ordinary receivers,
+//! only they complete messages.
+//!
+//! A full subscriber makes the address wait. If it stays full while others could receive, it misses
+//! messages until it has room again.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
+use weida_bridge::DeliveryId;
+
+use super::{DeliveryOwner, UnsettledDelivery};
+use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;
+
+/// The size that a copy is charged in addition to its payload. It limits a subscriber to 2048.
+const OVERHEAD: usize = MAX_BUFFERED_BYTES / 2048;
+/// How long a full subscriber holds up the other receivers.
+const MAX_STALL: Duration = Duration::from_secs(10);
+
+/// Runs while a subscriber is full.
+type StallTimer = Option<Pin<Box<Sleep>>>;
+
+/// One link that receives every message.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
+    /// The copies to send, by sequence number. `None` once the link is detached.
+    queue: Mutex<Option<BTreeMap<u64, UnsettledDelivery>>>,
+    /// The charged size of the queued and the unsettled copies.
+    held_bytes: AtomicUsize,
+    /// Wakes the connections of the address.
+    waker: Waker,
+}
+
+impl Subscriber {
+    pub(crate) fn pop(&self) -> Option<UnsettledDelivery> {
+        Some(self.queue.lock().as_mut()?.pop_first()?.1)
+    }
+
+    /// Stops queueing, and returns the copies that were not sent.
+    pub(crate) fn close(&self) -> impl Iterator<Item = UnsettledDelivery> + use<> {
+        self.queue.lock().take().unwrap_or_default().into_values()
+    }
+
+    fn is_full(&self) -> bool {
+        self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES
+    }
+}
+
+/// The owner of one subscriber's copy.
+#[derive(Debug)]
+pub(crate) struct SubscriberCopy {
+    /// The route's delivery and key, shared by all copies that can complete it.
+    pub(crate) delivery: Option<Arc<(DeliveryId, u64)>>,
+    subscriber: Arc<Subscriber>,
+    seq: u64,
+    bytes: usize,
+}
+
+impl SubscriberCopy {
+    /// Queues a copy at its place in its subscriber's order. Returns any other message, and a copy
+    /// whose link is detached.
+    pub(crate) fn enqueue(message: UnsettledDelivery) -> Option<UnsettledDelivery> {
+        let DeliveryOwner::Subscriber(copy) = &message.owner else {
+            return Some(message);
+        };
+        let (subscriber, seq) = (Arc::clone(&copy.subscriber), copy.seq);
+        match &mut *subscriber.queue.lock() {
+            Some(queue) => queue.insert(seq, message),
+            None => Some(message),
+        }
+    }
+}
+
+impl Drop for SubscriberCopy {
+    fn drop(&mut self) {
+        if self.subscriber.held_bytes.fetch_sub(self.bytes, Relaxed) >= MAX_BUFFERED_BYTES {
+            self.subscriber.waker.wake_by_ref();
+        }
+    }
+}
+
+/// The subscribers of one address.
+#[derive(Debug, Default)]
+pub(crate) struct Subscribers {
+    links: Vec<(Arc<Subscriber>, StallTimer)>,
+    next_seq: u64,
+}
+
+impl Subscribers {
+    pub(crate) fn add(&mut self, waker: Waker) -> Arc<Subscriber> {
+        let subscriber = Arc::new(Subscriber {
+            queue: Mutex::new(Some(BTreeMap::new())),
+            held_bytes: AtomicUsize::new(0),
+            waker,
+        });
+        self.links.push((Arc::clone(&subscriber), None));
+        subscriber
+    }
+
+    pub(crate) fn remove(&mut self, subscriber: &Arc<Subscriber>) {
+        self.links
+            .retain(|(link, _)| !Arc::ptr_eq(link, subscriber));
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.links.len()
+    }
+
+    /// Ready when the address may take another message, for `taker` if a subscriber asks.
+    pub(crate) fn poll_room(
+        &mut self,
+        taker: Option<&Subscriber>,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        if taker.is_some_and(Subscriber::is_full) {
+            return Poll::Pending;
+        }
+        let mut room = Poll::Ready(());
+        for (subscriber, stall) in &mut self.links {
+            if !subscriber.is_full() {
+                *stall = None;
+                continue;
+            }
+            let stall = stall.get_or_insert_with(|| Box::pin(sleep(MAX_STALL)));
+            if stall.as_mut().poll(cx).is_pending() {
+                room = Poll::Pending;
+            }
+        }
+        room
+    }
+
+    /// Queues a copy for each subscriber that has room, and returns how many have none.
+    pub(crate) fn copy(
+        &mut self,
+        message: &UnsettledDelivery,
+        delivery: Option<&Arc<(DeliveryId, u64)>>,
+    ) -> usize {
+        self.next_seq += 1;
+        let (bytes, mut missed) = (message.bytes() + OVERHEAD, 0);
+        for (subscriber, _) in &self.links {
+            if subscriber.is_full() {
+                missed += 1;
+                continue;
+            }
+            subscriber.held_bytes.fetch_add(bytes, Relaxed);
+            SubscriberCopy::enqueue(UnsettledDelivery {
+                envelope: Arc::clone(&message.envelope),
+                subject: message.subject.clone(),
+                owner: DeliveryOwner::Subscriber(SubscriberCopy {
+                    delivery: delivery.cloned(),
+                    subscriber: Arc::clone(subscriber),
+                    seq: self.next_seq,
+                    bytes,
+                }),
+                declined_by: Vec::new(),
+                request: None,
+                ..*message
+            });
+        }
+        missed
+    }
+}
