@@ -1,6 +1,8 @@
 //! Tests of messages from the broker into a route and from a route to the broker, in both MQTT
 //! versions and at every QoS.
 
+use std::path::PathBuf;
+
 use tokio::time::timeout;
 use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::Version;
@@ -109,6 +111,27 @@ async fn rumqttd_in_5_0_both_ways() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rumqttd_in_3_1_1_both_ways() {
     let (port, _) = rumqttd::start().await;
+    assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V311).await;
+}
+
+/// Aedes has no MQTT 5, and says so in a CONNACK of MQTT 3.1.1.
+#[tokio::test(flavor = "multi_thread")]
+async fn aedes_both_ways() {
+    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let port = free_port();
+    let _aedes = Process::builder("node")
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/aedes.js"))
+        .arg(port.to_string())
+        .env(
+            "NODE_PATH",
+            cache.or(home).unwrap().join("weida/node/node_modules"),
+        )
+        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
+        .ready_within(TIMEOUT)
+        .spawn()
+        .await
+        .unwrap();
     assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V311).await;
 }
 

@@ -1,4 +1,4 @@
-//! Tests the MQTT client adapter against Mosquitto and rumqttd, with both MQTT versions.
+//! Tests the MQTT client adapter against Mosquitto, rumqttd and Aedes, with both MQTT versions.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 

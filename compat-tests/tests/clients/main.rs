@@ -13,6 +13,7 @@ mod bridges;
 #[path = "../shared/clients/harness.rs"]
 mod harness;
 mod mosquitto;
+mod node_red;
 #[path = "../shared/clients/peer.rs"]
 mod peer;
 mod proxy;

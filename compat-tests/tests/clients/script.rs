@@ -110,7 +110,7 @@ impl ClientDriver for Script {
 }
 
 /// Returns the folder into which `compat-tests/install` installs.
-fn cache() -> PathBuf {
+pub(crate) fn cache() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME is set")).join(".cache");
     std::env::var_os("XDG_CACHE_HOME")
         .map_or_else(home, PathBuf::from)
