@@ -26,7 +26,8 @@ pub struct RouteRules {
     loops: LoopGuard,
     pipeline: Option<Arc<Pipeline>>,
     headers: HeaderChanges,
-    removed_headers: HeaderNames,
+    /// The headers that the route removes, sets or computes. No sender's value of them passes.
+    replaced_headers: HeaderNames,
     ordering_key: Option<Template>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
@@ -44,13 +45,17 @@ impl RouteRules {
         stats: Arc<RouteStats>,
     ) -> Self {
         let headers = &config.options.headers;
+        let replaced = headers.set.keys().chain(headers.compute.keys());
         Self {
             route: config.route.clone(),
             loops: LoopGuard::new(config, all, gateway_id, stats),
             gateway_id,
             pipeline: config.pipeline.clone(),
             headers: headers.clone(),
-            removed_headers: headers.remove.iter().map(String::as_str).collect(),
+            replaced_headers: replaced
+                .chain(&headers.remove)
+                .map(String::as_str)
+                .collect(),
             ordering_key: config.ordering_key.clone(),
             changes_messages: config.options.transform.is_some()
                 || config.ordering_key.is_some()
@@ -144,20 +149,18 @@ impl RouteRules {
 
     fn change_headers(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         let HeaderChanges {
-            set,
-            remove,
-            content_type,
-            compute: _,
+            set, content_type, ..
         } = &self.headers;
         if let Some(content_type) = content_type {
             envelope.content_type = Some(content_type.as_str().into());
         }
-        if remove.is_empty() && set.is_empty() {
+        if self.replaced_headers.is_empty() {
             return Ok(());
         }
+        let is_http = self.route.topic.syntax().is_http_path();
         envelope
             .headers
-            .retain(|name, _| !self.removed_headers.contains(name) && !set.contains_key(name));
+            .retain(|name, _| !self.replaced_headers.contains_any_spelling(name, is_http));
         for (name, value) in set {
             envelope.headers.push(name, value).map_err(|error| {
                 let reason = format!("cannot set header `{name}`: {error}");

@@ -133,7 +133,7 @@ fn value_cannot_add_segments_or_wildcards_at_any_destination() {
         // A sink must not reuse the name of the previous message.
         assert!(!route.route.name_depends_only_on_topic());
         let syntax = route.sink.syntax;
-        for id in ["7", "a.b/c", "#", "+", "*", ">", "a b", "%2E", ""] {
+        for id in ["7", "a.b/c", "#", "+", "*", ">", "a b", "%2E"] {
             let mut envelope = message(&route, "plant/1", &format!(r#"{{"id": "{id}"}}"#));
             let name = apply(&route, &[], &mut envelope).unwrap();
             let ["x", segment] = syntax.split(&name).collect::<Vec<_>>()[..] else {
@@ -145,6 +145,9 @@ fn value_cannot_add_segments_or_wildcards_at_any_destination() {
             let escaped: String = id.bytes().map(|byte| format!("%{byte:02X}")).collect();
             assert!(decoded == id || segment == escaped, "{to}: {name}");
         }
+        let empty = message(&route, "plant/1", r#"{"id": ""}"#);
+        let name = route.route.destination_name(&empty, &route.sink.reserved);
+        assert_eq!(name.ok().as_deref(), to.contains("nats").then_some("x.%%"));
     }
 }
 

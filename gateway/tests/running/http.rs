@@ -29,7 +29,7 @@ fn respond(server: &TcpListener, status: u16) -> Vec<String> {
     head
 }
 
-fn read_head(stream: &TcpStream) -> Vec<String> {
+pub(crate) fn read_head(stream: &TcpStream) -> Vec<String> {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     lines.take_while(|line| !line.is_empty()).collect()
@@ -64,6 +64,45 @@ fn spooled_message_keeps_its_idempotency_key_across_a_restart() {
     let server = TcpListener::bind(address).unwrap();
     gateway.start();
     assert_eq!(respond(&server, 200), first);
+}
+
+#[test]
+fn header_rules_and_deny_lists_hold_in_any_spelling() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let gateway = Gateway::run(&format!(
+        "{MQTT}[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['admin/#']\n\
+         [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in/#' }}\n\
+         to = {{ broker = 'hook', path = '/{{rest}}' }}\nheaders.compute.X-User = 'principal'\n\
+         headers.set.X-Tenant = 'shop'\nheaders.remove = ['X-Admin', 'X-Internal-*']",
+        server.local_addr().unwrap()
+    ));
+    let mut client = gateway.client("a");
+    let text = |text: &str| [&[0, text.len() as u8], text.as_bytes()].concat();
+    for topic in ["in/admin/x", "in/Admin/x"] {
+        client.send(0x32, &[text(topic), vec![0, 1, 0]].concat());
+        assert_eq!(client.receive(0x40)[2], 0x87, "{topic}");
+    }
+    let names = [
+        "x-user",
+        "X_USER",
+        "x.tenant",
+        "x_admin",
+        "x_internal.id",
+        "x-other",
+    ];
+    let properties = names.map(|name| [vec![0x26], text(name), text("sent")].concat());
+    let properties = properties.concat();
+    let head = [text("in//admin"), vec![0, 1, properties.len() as u8]].concat();
+    client.send(0x32, &[head, properties].concat());
+    let mut head = respond(&server, 200);
+    assert_eq!(head[0], "POST /%25%25/admin HTTP/1.1");
+    head.retain(|line| line.starts_with('X'));
+    head.sort();
+    assert_eq!(
+        head,
+        ["X-Other: sent", "X-Tenant: shop", "X-User: anonymous"]
+    );
 }
 
 #[test]

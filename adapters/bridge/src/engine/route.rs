@@ -153,7 +153,7 @@ impl Route {
             _ => Cow::Borrowed(&envelope.name_values),
         };
         let name = self.with_captures(envelope, |captures| {
-            let name = template.render_unbounded(&captures.values(&values))?;
+            let name = template.render_unbounded(&captures.values(&values).for_destination())?;
             let checked = reserved.check(&name, || template.literal_prefix(captures));
             Ok(checked.map(|()| name))
         });
@@ -344,6 +344,23 @@ impl HeaderNames {
             })
     }
 
+    /// Like [`contains`](Self::contains), but ignores case. With `is_http`, it also treats `_` and
+    /// `.` as `-`, as CGI and PHP do.
+    #[must_use]
+    pub fn contains_any_spelling(&self, name: &str, is_http: bool) -> bool {
+        let fold = |byte: u8| match byte {
+            b'_' | b'.' if is_http => b'-',
+            byte => byte.to_ascii_lowercase(),
+        };
+        self.0.iter().any(|pattern| {
+            let (pattern, len) = match pattern.strip_suffix('*') {
+                Some(prefix) => (prefix, prefix.len()),
+                None => (&**pattern, name.len()),
+            };
+            (name.bytes().take(len).map(fold)).eq(pattern.bytes().map(fold))
+        })
+    }
+
     /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -497,6 +514,31 @@ mod tests {
             source_syntax: from,
             filters: vec![filter.to_owned()],
             ..Route::new("r".into(), Template::parse(template, to).unwrap())
+        }
+    }
+
+    #[test]
+    fn empty_value_never_changes_the_shape_of_a_name() {
+        const PATHS: TopicSyntax = TopicSyntax::new('/').http_path();
+        let mut envelope = Envelope::new(
+            Topic::new(&MQTT, "a//b"),
+            bytes::Bytes::new(),
+            tokio::time::Instant::now(),
+        );
+        envelope.headers.push("id", "").unwrap();
+        for (template, to, expected) in [
+            ("/d/{meta.id}/state", &PATHS, None),
+            ("/d/{1}/state", &PATHS, None),
+            ("/d/x{meta.id}/", &PATHS, Some("/d/x/")),
+            ("/d/{topic}", &PATHS, Some("/d/a/%%/b")),
+            ("d/{meta.id}", &MQTT, None),
+            ("d.{meta.id}", &WEIDA, None),
+            ("d/{1}/{topic}", &MQTT, Some("d//a//b")),
+        ] {
+            let route = route(&MQTT, "a/+/b", template, to);
+            let name = route.destination_name(&envelope, &ReservedNames::NONE);
+            assert_eq!(name.ok().as_deref(), expected, "{template}");
+            assert!(route.render(&route.topic, &envelope).is_ok(), "as a key");
         }
     }
 

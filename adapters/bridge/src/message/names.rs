@@ -66,6 +66,7 @@ pub struct TopicSyntax {
     empty_filter_is_all: bool,
     wildcards_alone: bool,
     wildcards_skip_dollar: bool,
+    is_http_path: bool,
     max_bytes: usize,
 }
 
@@ -92,6 +93,7 @@ impl TopicSyntax {
             empty_filter_is_all: false,
             wildcards_alone: false,
             wildcards_skip_dollar: false,
+            is_http_path: false,
             max_bytes: usize::MAX,
         }
     }
@@ -115,6 +117,20 @@ impl TopicSyntax {
     pub const fn wildcards_skip_dollar(mut self) -> Self {
         self.wildcards_skip_dollar = true;
         self
+    }
+
+    /// Marks the names as the paths of an HTTP server. Such a server may merge `//` and ignore the
+    /// case of a path, and may read `_` and `.` in a header name as `-`.
+    #[must_use]
+    pub const fn http_path(mut self) -> Self {
+        self.is_http_path = true;
+        self
+    }
+
+    /// Returns whether the names are [HTTP paths](Self::http_path).
+    #[must_use]
+    pub const fn is_http_path(&self) -> bool {
+        self.is_http_path
     }
 
     /// Returns whether a subscriber to `filter` receives `name`.
@@ -499,6 +515,9 @@ pub enum NameError {
     /// A filter segment mixes a wildcard with other bytes.
     #[error("a wildcard must be a whole segment")]
     WildcardInSegment,
+    /// The message's values leave a segment of the template empty.
+    #[error("a placeholder is empty, so the name would address something else")]
+    EmptyValue,
     /// The message has no value for a placeholder of the template.
     #[error("the template uses {{{placeholder}}}, but the message has no value for it")]
     Missing {
@@ -518,6 +537,7 @@ impl NameError {
             | Self::NoWildcard
             | Self::MultiLevelNotLast
             | Self::WildcardInSegment
+            | Self::EmptyValue
             | Self::Missing { .. } => DropCause::BadName,
         }
     }

@@ -13,6 +13,75 @@ pub(crate) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 /// The message header that holds the status code of a reply from an HTTP server.
 pub(crate) const STATUS: &str = "http-status";
 
+/// The characters of a field name that CGI and PHP do not distinguish from `-`.
+const DASHES: [char; 2] = ['_', '.'];
+
+/// Removes the fields that a server could mistake for one of `names`.
+pub(crate) fn remove_aliases<'a>(
+    fields: &mut HeaderMap,
+    names: impl Iterator<Item = &'a HeaderName>,
+) {
+    let fold = |byte| {
+        if matches!(byte, b'_' | b'.') {
+            b'-'
+        } else {
+            byte
+        }
+    };
+    for name in names {
+        let folded = name.as_str().bytes().map(fold);
+        let is_alias = |other: &&HeaderName| {
+            *other != name && other.as_str().bytes().map(fold).eq(folded.clone())
+        };
+        for alias in Vec::from_iter(fields.keys().filter(is_alias).cloned()) {
+            fields.remove(alias);
+        }
+    }
+}
+
+/// Returns whether the lower-case `name` looks like that of a client's credential, such as
+/// `x-api-key` or `x-gitlab-token`.
+pub(crate) fn is_credential(name: &str) -> bool {
+    const ENDINGS: [&str; 12] = [
+        "apikey",
+        "assertion",
+        "authentication",
+        "authorization",
+        "cookie",
+        "credential",
+        "credentials",
+        "jwt",
+        "passwd",
+        "password",
+        "secret",
+        "token",
+    ];
+    const KINDS_OF_KEY: [&str; 14] = [
+        "access",
+        "admin",
+        "api",
+        "app",
+        "application",
+        "auth",
+        "client",
+        "functions",
+        "license",
+        "master",
+        "private",
+        "sas",
+        "subscription",
+        "webhook",
+    ];
+    let mut words = name.rsplit(['-', '_', '.']);
+    words
+        .clone()
+        .any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
+        || match words.next() {
+            Some("key") => words.any(|word| KINDS_OF_KEY.contains(&word)),
+            last => last == Some("auth"),
+        }
+}
+
 /// Returns whether the lower-case `name` stays on its HTTP hop. Besides framing, these are
 /// credentials, and the fields that servers and proxies trust or take as commands.
 fn is_local(name: &str) -> bool {
@@ -26,9 +95,8 @@ fn is_local(name: &str) -> bool {
         "x-original-",
         "x-rewrite-",
     ];
-    // CGI and its descendants do not distinguish `_` from `-`.
-    if name.contains('_') {
-        return is_local(&name.replace('_', "-"));
+    if name.contains(DASHES) {
+        return is_reserved(name, HeaderDirection::Weida) || is_local(&name.replace(DASHES, "-"));
     }
     is_framing(name)
         || is_reserved(name, HeaderDirection::Weida)

@@ -87,7 +87,7 @@ impl<P: Pattern> Permissions<P> {
         // Allocate exactly, because every connection has its own lists.
         let allowed = |list: fn(&ParsedAclRule<P>) -> [&[AclPattern<P>]; 2]| -> Box<[P]> {
             let patterns = granting.iter().flat_map(|rule| list(rule)).flatten();
-            (patterns.filter_map(|pattern| pattern.allowed(client))).collect()
+            (patterns.flat_map(|pattern| pattern.allowed(client))).collect()
         };
         let denied = |list: fn(&ParsedAclRule<P>) -> &[AclPattern<P>]| -> Box<[P]> {
             let patterns = matching.iter().flat_map(|rule| list(rule));
@@ -174,6 +174,18 @@ impl<P: Pattern> Permissions<P> {
         // The destination rejects a message without a valid name.
         let Some(name) = route.mapped_name(envelope) else {
             return true;
+        };
+        // A path's first `/` is not a level, and many servers ignore its case.
+        let is_path = route.topic.syntax().is_http_path();
+        let matches = |pattern: &P, name: &str| {
+            let topic = name.get(1..).filter(|_| is_path);
+            matches(pattern, name)
+                || topic.is_some_and(|topic| {
+                    let lower = name.to_ascii_lowercase();
+                    [topic, &lower, &lower[1..]]
+                        .iter()
+                        .any(|name| matches(pattern, name))
+                })
         };
         let mut matching = denied.iter().filter(|pattern| matches(pattern, &name));
         matching.all(|pattern| {

@@ -233,6 +233,12 @@ impl Template {
                     for part in parts {
                         part.append(captures, &mut decoded)?;
                     }
+                    if decoded.is_empty()
+                        && captures.is_destination
+                        && parts.iter().any(|part| self.needs_text(part))
+                    {
+                        return Err(NameError::EmptyValue);
+                    }
                     self.separate(&mut out, &mut segments);
                     match decoded.as_bytes() {
                         // `encode` keeps a wildcard that is plain text in a name, as in a routing
@@ -253,6 +259,18 @@ impl Template {
         }
         limits.check_result(&out)?;
         Ok(out)
+    }
+
+    /// Returns whether `part` must not leave a segment empty. An empty level of the source's topic
+    /// may stay one, except in a path.
+    const fn needs_text(&self, part: &Part) -> bool {
+        match part {
+            Part::Literal(_) => false,
+            Part::Capture(_) => self.syntax.is_http_path,
+            Part::Header(_) | Part::Expression(_) | Part::User | Part::Tenant => {
+                !self.syntax.escape_empty
+            }
+        }
     }
 
     /// Returns the start of the rendered name that the route's configuration fixes, as whole
@@ -302,7 +320,11 @@ impl Template {
     ) {
         for segment in captures.source.split(name) {
             self.separate(out, segments);
+            let start = out.len();
             captures.source.map_segment(&self.syntax, segment, out);
+            if self.syntax.is_http_path && out.len() == start {
+                out.push_str("%%");
+            }
         }
     }
 
@@ -362,6 +384,7 @@ pub struct Captures<'a> {
     values: Option<&'a Headers>,
     user: Option<&'a str>,
     tenant: Option<&'a str>,
+    is_destination: bool,
 }
 
 impl<'a> Captures<'a> {
@@ -376,7 +399,14 @@ impl<'a> Captures<'a> {
             values: None,
             user: None,
             tenant: None,
+            is_destination: false,
         }
+    }
+
+    /// Makes an empty value an error, because the name addresses something.
+    pub(crate) const fn for_destination(mut self) -> Self {
+        self.is_destination = true;
+        self
     }
 
     /// Adds the headers that `{meta.NAME}` reads.

@@ -19,6 +19,7 @@ use crate::routes::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
 /// The syntax of `to.path`. A template writes the reserved characters percent-encoded.
 pub(crate) const PATHS: TopicSyntax = TopicSyntax::new('/')
     .reserve(" \"#;<>?[\\]^`|")
+    .http_path()
     .max_bytes(8 << 10);
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -185,6 +186,7 @@ impl RequestEncoder {
             Some(format) => self.encode_batch(format, messages, &mut fields),
             None => self.encode_message(&messages[0].envelope, &mut fields)?,
         };
+        headers::remove_aliases(&mut fields, configured.keys().chain([&IDEMPOTENCY_KEY]));
         for (name, value) in &*configured {
             fields.insert(name, value.clone());
         }
