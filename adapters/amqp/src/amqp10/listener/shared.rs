@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use weida_bridge::access::acl::AclRule;
 use weida_bridge::access::auth::{Admission, Identity};
+use weida_bridge::config::AuthMethod;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{ComponentContext, Rejection};
 
@@ -81,6 +82,11 @@ impl ListenerShared {
                     .may_exist(common.tenant.as_deref(), &common.auth, user)
                 {
                     return false;
+                }
+                // An ACL rule may depend on claims, which are not stored.
+                let has_claims = |method| matches!(method, &AuthMethod::Jwt | &AuthMethod::Http);
+                if common.auth.iter().any(has_claims) {
+                    return true;
                 }
                 Identity::user(user)
             }

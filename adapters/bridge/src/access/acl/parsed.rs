@@ -24,7 +24,7 @@ impl AclClient<'_> {
         mut principals: impl Iterator<Item = &'p PrincipalPattern>,
     ) -> bool {
         listener.is_none_or(|name| name == self.listener)
-            && principals.any(|pattern| self.identity.names().any(|name| pattern.matches(name)))
+            && principals.any(|pattern| pattern.matches_identity(self.identity))
     }
 }
 

@@ -8,6 +8,9 @@ use crate::message::names::glob;
 /// Stands for an unknown value in the text that [`Pattern::widen`] receives.
 pub const UNKNOWN: char = '\0';
 
+/// The most patterns that the lists among a client's claims make of one pattern.
+const MAX_CHOICES: usize = 1024;
+
 /// How much of a subscription is matched or allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coverage {
@@ -77,36 +80,66 @@ impl<P: Pattern> AclPattern<P> {
         }))
     }
 
-    /// Returns the pattern to allow, or `None` if a variable has no usable value.
-    pub(super) fn allowed(&self, client: &AclClient<'_>) -> Option<P> {
+    /// Returns the patterns to allow: one for each usable value of the variables.
+    pub(super) fn allowed(&self, client: &AclClient<'_>) -> Vec<P> {
         match &self.0 {
-            Form::Fixed(pattern) => Some(pattern.clone()),
-            Form::WithVariables(text) => {
-                let text = expand(text, client, P::is_literal);
-                P::parse(&text).ok().filter(|_| !text.contains(UNKNOWN))
-            }
+            Form::Fixed(pattern) => vec![pattern.clone()],
+            Form::WithVariables(text) => (choices(text, client).iter())
+                .filter_map(|choice| Self::exact(text, client, choice))
+                .collect(),
         }
+    }
+
+    fn exact(text: &str, client: &AclClient<'_>, choice: &Choice<'_>) -> Option<P> {
+        let text = expand(text, client, choice, P::is_literal);
+        P::parse(&text).ok().filter(|_| !text.contains(UNKNOWN))
     }
 
     /// Returns the patterns to deny. A variable without a usable value matches any value, and the
     /// client's own value too if that spans several levels.
-    pub(super) fn denied(&self, client: &AclClient<'_>) -> impl Iterator<Item = P> + use<P> {
-        let patterns = match (&self.0, self.allowed(client)) {
-            (Form::WithVariables(text), None) => {
-                let any_value = fill_variables(text, |_| "\0");
-                let usable = expand(text, client, P::is_literal);
-                let parse = |text: &str| P::parse(&P::widen(text)).ok();
-                let wide = parse(&usable).or_else(|| parse(&any_value));
-                let verbatim = expand(text, client, |_, _, _| true);
-                [
-                    wide,
-                    (verbatim != usable).then(|| parse(&verbatim)).flatten(),
-                ]
-            }
-            (_, pattern) => [pattern, None],
+    pub(super) fn denied(&self, client: &AclClient<'_>) -> Vec<P> {
+        let Form::WithVariables(text) = &self.0 else {
+            return self.allowed(client);
         };
-        patterns.into_iter().flatten()
+        let patterns = |choice: &Choice<'_>| {
+            if let Some(pattern) = Self::exact(text, client, choice) {
+                return [Some(pattern), None];
+            }
+            let any_value = fill_variables(text, |_| "\0");
+            let usable = expand(text, client, choice, P::is_literal);
+            let parse = |text: &str| P::parse(&P::widen(text)).ok();
+            let wide = parse(&usable).or_else(|| parse(&any_value));
+            let verbatim = expand(text, client, choice, |_, _, _| true);
+            [
+                wide,
+                (verbatim != usable).then(|| parse(&verbatim)).flatten(),
+            ]
+        };
+        let choices = choices(text, client);
+        choices.iter().flat_map(patterns).flatten().collect()
     }
+}
+
+/// The name and one value of each claim in a pattern.
+type Choice<'a> = Vec<(&'a str, &'a str)>;
+
+/// Returns each combination of the values of the claims in `text`. A claim that would make them
+/// more than [`MAX_CHOICES`] has no value.
+fn choices<'a>(text: &str, client: &AclClient<'a>) -> Vec<Choice<'a>> {
+    let mut choices = vec![Choice::new()];
+    for part in text.split("{claim.").skip(1) {
+        let name = part.split('}').next().unwrap_or_default();
+        let claims = client.identity.claims();
+        let values = Vec::from_iter(claims.filter(|(other, _)| *other == name));
+        let is_chosen = choices[0].iter().any(|(other, _)| *other == name);
+        if !is_chosen && (1..=MAX_CHOICES).contains(&(choices.len() * values.len())) {
+            let extended = choices.iter().flat_map(|choice| {
+                (values.iter()).map(move |value| [&choice[..], &[*value]].concat())
+            });
+            choices = extended.collect();
+        }
+    }
+    choices
 }
 
 /// A client ID pattern in which `*` matches any sequence of characters.
@@ -127,9 +160,13 @@ impl ClientIdGlob {
             client_id: None,
             ..*client
         };
-        let pattern = expand(&self.0, &without_id, |value, _, _| !value.contains('*'));
-        let matches = |id| !pattern.contains(UNKNOWN) && glob(&pattern, '*', id);
-        client.client_id.is_some_and(matches)
+        choices(&self.0, client).iter().any(|choice| {
+            let pattern = expand(&self.0, &without_id, choice, |value, _, _| {
+                !value.contains('*')
+            });
+            let matches = |id| !pattern.contains(UNKNOWN) && glob(&pattern, '*', id);
+            client.client_id.is_some_and(matches)
+        })
     }
 }
 
@@ -142,6 +179,7 @@ pub fn fill_variables<'a, 'v>(text: &'a str, value: impl Fn(&str) -> &'v str) ->
 fn expand<'a>(
     text: &'a str,
     client: &AclClient<'_>,
+    choice: &Choice<'_>,
     is_usable: impl Fn(&str, &str, &str) -> bool,
 ) -> Cow<'a, str> {
     replace(text, |name, before, after| {
@@ -149,7 +187,9 @@ fn expand<'a>(
             "user" => client.identity.user_name(),
             "client_id" => client.client_id,
             "tenant" => client.tenant,
-            _ => (name.strip_prefix("claim.")).and_then(|name| client.identity.claim(name)),
+            _ => (choice.iter())
+                .find(|(claim, _)| name.strip_prefix("claim.") == Some(*claim))
+                .map(|(_, value)| *value),
         };
         let value = value.filter(|value| !value.is_empty() && !value.contains(UNKNOWN));
         let value = value.filter(|value| is_usable(value, before, after));

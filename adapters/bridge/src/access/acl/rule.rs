@@ -11,7 +11,8 @@ use crate::config::{Count, GIB, Parsed, Section, Size};
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 pub struct AclRule {
     /// The clients that the rule applies to: `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`,
-    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX` or `anonymous`. A trailing `*` is a wildcard.
+    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `claim:NAME=VALUE` or `anonymous`. A trailing
+    /// `*` is a wildcard.
     #[serde(deserialize_with = "principals")]
     pub principals: Vec<Parsed<PrincipalPattern>>,
     /// The listener that the rule applies to. The default is all of them.

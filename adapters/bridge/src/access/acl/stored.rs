@@ -6,8 +6,9 @@ use crate::{Envelope, Route};
 
 /// A stored message of a listener's client, and the route that is about to give it a name.
 ///
-/// Of the client, only the listener and the principal are known. Rules therefore do not match its
-/// aliases, and `{client_id}` and claims in a deny pattern match any value.
+/// Of the client, only the listener and the principal are known. A rule that names clients by
+/// their subject or a claim therefore applies if it might, and `{client_id}` and claims in a deny
+/// pattern match any value.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPublish<'a> {
     /// The rules of all listeners.
@@ -34,8 +35,10 @@ impl StoredPublish<'_> {
         };
         let mut permissions = Permissions::default();
         for rule in self.rules {
-            let principals = rule.principals.iter().map(|pattern| &pattern.0);
-            if client.is_matched(rule.listener.as_deref(), principals) {
+            let (mut principals, sender) = (rule.principals.iter(), client.identity.principal());
+            if rule.applies_to(client.listener)
+                && principals.any(|pattern| pattern.0.may_match(sender.as_str()))
+            {
                 let patterns = rule.deny_publish.iter();
                 let patterns = patterns.filter_map(|text| AclPattern::<P>::parse(text).ok());
                 let denied = patterns.flat_map(|pattern| pattern.denied(&client));

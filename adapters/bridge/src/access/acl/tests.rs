@@ -121,6 +121,30 @@ fn variables_include_claims_and_other_braces_are_text() {
 }
 
 #[test]
+fn list_claim_stands_for_each_of_its_values() {
+    let rules = [(
+        "user:*",
+        "subscribe = ['{claim.r}/{claim.s}/{claim.r}']\npublish = ['#']\n\
+         deny_publish = ['p/{claim.r}']\nclient_id = ['{claim.s}']",
+    )];
+    let identity =
+        Identity::user("ann").with_claims([("r", "a"), ("r", "b"), ("s", "1"), ("s", "2")]);
+    let expected = ["a/1/a", "a/2/a", "b/1/b", "b/2/b"].map(|text| Filter(text.into()));
+    let permissions = resolve(&rules, &identity, "2").unwrap();
+    assert_eq!(permissions.subscribe.allow, expected);
+    let may_publish = ["p/a", "p/b", "p/c"].map(|name| permissions.publish.allows(name));
+    assert_eq!(may_publish, [false, false, true]);
+
+    let permissions = resolve(&rules, &identity.clone().with_claims([("r", "#")]), "1").unwrap();
+    assert_eq!(permissions.subscribe.allow, expected);
+    assert!(!permissions.publish.allows("p/c"));
+
+    let many = (0..80).map(|number| (["r", "s"][number % 2], number.to_string()));
+    let permissions = resolve(&rules, &identity.with_claims(many), "1").unwrap();
+    assert_eq!(permissions.subscribe.allow, [], "too many combinations");
+}
+
+#[test]
 fn missing_or_hostile_value_allows_nothing_and_denies_every_value() {
     let rules = [(
         "user:*",

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer};
 use weida_core::Fingerprint;
 
+use super::Identity;
 use crate::config::invalid;
 
 /// How a principal was authenticated.
@@ -57,6 +58,30 @@ impl PrincipalPattern {
         }
     }
 
+    /// Returns whether the pattern matches one of a client's names, or a value of its claims.
+    #[must_use]
+    pub fn matches_identity(&self, identity: &Identity) -> bool {
+        let Some((claim, wanted)) = self.claim() else {
+            return identity.names().any(|name| self.matches(name));
+        };
+        let mut values = identity.claims().filter(|(name, _)| *name == claim);
+        values.any(|(_, value)| {
+            !value.is_empty() && (value == wanted || self.is_prefix && value.starts_with(wanted))
+        })
+    }
+
+    /// Returns whether the pattern may match a client of which only the principal is known.
+    #[must_use]
+    pub fn may_match(&self, principal: &str) -> bool {
+        self.matches(principal)
+            || self.kind == PrincipalKind::CertSubject && principal.starts_with("cert:")
+            || self.claim().is_some() && principal.starts_with("user:")
+    }
+
+    fn claim(&self) -> Option<(&str, &str)> {
+        self.text.strip_prefix("claim:")?.split_once('=')
+    }
+
     /// Returns whether the pattern matches every principal that `other` matches.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
@@ -68,7 +93,7 @@ impl PrincipalPattern {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
-     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*` or `anonymous`"
+     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*`, `claim:NAME=VALUE` or `anonymous`"
 )]
 pub struct InvalidPrincipal;
 
@@ -90,10 +115,13 @@ impl FromStr for PrincipalPattern {
         let is_z85 = |byte: u8| byte.is_ascii_graphic() && !b"\"',;\\_`|~".contains(&byte);
         let is_subject =
             matches!(name.split_once('='), Some(("CN" | "SAN", rest)) if !rest.is_empty());
+        let is_claim = (name.split_once('='))
+            .is_some_and(|(claim, value)| !claim.is_empty() && !value.is_empty());
         let mut stem = stem.to_owned();
         let kind = match class {
             "anonymous" if text == class => PrincipalKind::Anonymous,
             "user" if !name.is_empty() => PrincipalKind::User,
+            "claim" if is_claim => PrincipalKind::User,
             "cert" if has_len(64) && stem.bytes().all(is_hex) => PrincipalKind::Cert,
             "cert-subject" if name == "*" || is_subject => PrincipalKind::CertSubject,
             "curve-key" if has_len(Z85_LEN) && stem.bytes().all(is_z85) => PrincipalKind::CurveKey,
@@ -151,11 +179,19 @@ mod tests {
         assert!(sensors.matches("user:sensor-7") && !sensors.matches("user:ann"));
         assert!(sensors.covers(&pattern("user:sensor-7").unwrap()));
         assert!(!pattern("user:sensor-").unwrap().covers(&sensors));
+        let ann = Identity::user("ann").with_claims([("r", "x"), ("r", "admin"), ("s", "")]);
+        let matches = ["claim:r=admin", "claim:r=ad*", "claim:r=ad", "claim:s=*"]
+            .map(|text| pattern(text).unwrap().matches_identity(&ann));
+        assert_eq!(matches, [true, true, false, false]);
+        let subject = pattern("cert-subject:CN=a").unwrap();
+        assert!(subject.may_match("cert:00") && !subject.may_match("user:ann"));
         let key = format!("curve-key:{}*", "a".repeat(39));
         assert_eq!(pattern(&key).unwrap().parts(), (&*key, false));
         for invalid in [
             "ann",
             "user:",
+            "claim:roles",
+            "claim:roles=",
             "anonymous:",
             "cert:AB*",
             "uid:*",

@@ -44,7 +44,7 @@ impl ClientSelector {
     pub fn matches(&self, identity: Option<&Identity>, client: ClientInfo<'_>) -> bool {
         match self {
             Self::Principal(pattern) => {
-                identity.is_some_and(|identity| identity.names().any(|name| pattern.matches(name)))
+                identity.is_some_and(|identity| pattern.matches_identity(identity))
             }
             Self::Network(network, bits) => client
                 .address
