@@ -9,6 +9,7 @@ use weida_bridge::{Captures, Headers, Template};
 use weida_net::http::URLS;
 
 use crate::client::response;
+use crate::client::secrets::RequestSecrets;
 use crate::codec::{is_framing, percent};
 use crate::listener::login;
 use crate::routes::headers;
@@ -61,7 +62,8 @@ pub fn http_response(data: &[u8]) {
             "{target}"
         );
     }
-    let text = response::describe(status, &fields, data);
+    let secrets = RequestSecrets::new("/Secret", "", &fields);
+    let text = response::describe(status, &fields, data, &secrets);
     assert!(text.len() < 2048 && !text.contains('\n'), "{text}");
 }
 

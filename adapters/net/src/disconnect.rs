@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use weida_bridge::config::Secret;
 use weida_bridge::{ConnectionState, Reason};
 
 /// The category of a [`Disconnect`], and the `reason` label of `broker_disconnects_total`.
@@ -131,7 +132,7 @@ impl Disconnect {
     /// Adds the error text of the broker or the operating system.
     #[must_use]
     pub fn with_detail(mut self, detail: impl fmt::Display) -> Self {
-        self.detail = Some(detail.to_string());
+        self.detail = Some(Secret::redact_all(&detail.to_string()));
         self
     }
 

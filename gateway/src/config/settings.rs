@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
-use weida_bridge::config::{Diagnostics, Location, Section, is_secret, mask_urls};
+use weida_bridge::config::{Diagnostics, Location, Section, is_secret, mask_query, mask_urls};
 
 /// The text that is shown in place of a secret.
 pub const REDACTED: &str = "<redacted>";
@@ -79,9 +79,13 @@ impl Settings {
     pub(super) fn from_root(root: &Section) -> Self {
         let setting = |(location, written): (Location, Json)| {
             let path = location.path().to_owned();
-            let value = match path.rsplit('.').next().is_some_and(is_secret) {
-                true => REDACTED.into(),
-                false => masked(&written),
+            let key = path.rsplit('.').next().unwrap_or_default();
+            let value = match (key, written.as_str()) {
+                _ if is_secret(key) => REDACTED.into(),
+                // These are names, even if they look like URLs.
+                ("issuer" | "audience", _) => written.clone(),
+                ("path", Some(path)) => mask_query(path).into(),
+                _ => masked(&written),
             };
             let secret = (value != written).then(|| digest(written.to_string()));
             Setting {

@@ -71,7 +71,7 @@ pub fn read(
 /// Returns whether every user of the machine has access to the file.
 pub(super) fn is_public(path: &Path) -> bool {
     // Container engines mount secrets world-readable, but only inside the container.
-    let is_mounted = path.starts_with("/run/secrets");
+    let is_mounted = path.starts_with("/run/secrets") || path.starts_with("/var/run/secrets");
     let forbidden = if is_mounted { 0o002 } else { 0o007 };
     fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0)
 }

@@ -34,18 +34,49 @@ pub(super) fn is_variable_name(text: &str) -> bool {
     text.starts_with(is_initial) && text.chars().all(is_valid)
 }
 
-/// Hides the password of every URL in `text`.
+/// Replaces each of `secrets` in `text` with `***`. A secret of fewer than four bytes is skipped,
+/// because it would be found in ordinary words.
+#[must_use]
+pub fn redact<'a>(text: &str, secrets: impl IntoIterator<Item = &'a str>) -> String {
+    let mut secrets = Vec::from_iter(secrets.into_iter().filter(|secret| secret.len() >= 4));
+    secrets.sort_unstable_by_key(|secret| std::cmp::Reverse(secret.len()));
+    let replace = |text: String, secret| text.replace(secret, "***");
+    secrets.into_iter().fold(text.to_owned(), replace)
+}
+
+/// Hides the password of every URL in `text`, the path and query of an HTTP URL, and the query of a
+/// WebSocket URL.
 #[must_use]
 pub fn mask_urls(text: &str) -> String {
     let mut chars: Vec<char> = text.chars().collect();
     for index in 0..chars.len() {
-        if chars[index..].starts_with(&[':', '/', '/'])
-            && let Some(password) = url_password(&chars, index + 3)
-        {
+        if !chars[index..].starts_with(&[':', '/', '/']) {
+            continue;
+        }
+        if let Some(password) = url_password(&chars, index + 3) {
             chars[password].fill('*');
         }
+        let starts: &[char] = match chars[..index] {
+            [.., 'h', 't', 't', 'p'] | [.., 'h', 't', 't', 'p', 's'] => &['/', '?'],
+            [.., 'w', 's'] | [.., 'w', 's', 's'] => &['?'],
+            _ => continue,
+        };
+        let url = chars[index + 3..].iter_mut();
+        let url = url.take_while(|c| !c.is_whitespace() && !matches!(**c, '"' | '\'' | '`'));
+        let target = url.skip_while(|c| !starts.contains(c)).skip(1);
+        target.for_each(|c| *c = '*');
     }
     chars.into_iter().collect()
+}
+
+/// Hides the query in the value of a `path` key. A `?` in a placeholder does not start one.
+#[must_use]
+pub fn mask_query(path: &str) -> String {
+    let start = path.rfind('}').unwrap_or(0);
+    match path[start..].find('?') {
+        Some(at) => format!("{}?***", &path[..start + at]),
+        None => path.to_owned(),
+    }
 }
 
 /// Hides URL passwords and the values of secret keys in a line of TOML, which may be invalid.

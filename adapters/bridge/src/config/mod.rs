@@ -57,7 +57,7 @@ use serde::de::DeserializeOwned;
 pub use de::invalid;
 pub use diagnostics::{Diagnostic, Diagnostics, Location, Severity, nearest};
 pub use document::Document;
-pub use mask::{is_secret, mask_urls};
+pub use mask::{is_secret, mask_query, mask_urls, redact};
 pub use reader::Reader;
 pub use secret::Secret;
 pub use section::{Context, Section};

@@ -1,7 +1,7 @@
 //! A secret that is given inline, in an environment variable or in a file.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::{fmt, io};
 
 use parking_lot::Mutex;
@@ -10,10 +10,22 @@ use serde::{Deserialize, Deserializer};
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use super::mask::is_variable_name;
+use super::mask::{is_variable_name, redact};
 use super::tree::{Entry, join};
 use super::{Context, Diagnostics, Location, MIB, files};
 use crate::report;
+
+type SecretText = Arc<Zeroizing<String>>;
+
+/// The secrets that exist in this process, for [`Secret::redact_all`].
+static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
+
+fn register(text: Zeroizing<String>) -> SecretText {
+    let (text, mut known) = (Arc::new(text), KNOWN.lock());
+    known.retain(|text| text.strong_count() > 0);
+    known.push(Arc::downgrade(&text));
+    text
+}
 
 /// A password, token or key. It is never printed, and is wiped when dropped.
 ///
@@ -22,7 +34,7 @@ use crate::report;
 /// program can renew the file while the gateway runs.
 #[derive(Clone)]
 pub struct Secret {
-    text: Zeroizing<String>,
+    text: SecretText,
     file: Option<Arc<SecretFile>>,
 }
 
@@ -33,7 +45,7 @@ struct SecretFile {
 
 struct LastRead {
     /// The last usable content.
-    text: Zeroizing<String>,
+    text: SecretText,
     has_failed: bool,
 }
 
@@ -41,8 +53,24 @@ impl Secret {
     /// Wraps a secret that never changes.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
-        let text = Zeroizing::new(text.into());
+        let text = register(Zeroizing::new(text.into()));
         Self { text, file: None }
+    }
+
+    /// Hides all secrets of this process in a text from a peer, which may repeat one.
+    ///
+    /// A secret that may be an ordinary word stays, because the gap would reveal it.
+    #[must_use]
+    pub fn redact_all(text: &str) -> String {
+        let known = Vec::from_iter(KNOWN.lock().iter().filter_map(Weak::upgrade));
+        let secrets = known.iter().map(|secret| secret.as_str());
+        redact(text, secrets.filter(|secret| !Self::may_be_word(secret)))
+    }
+
+    /// Returns whether `text` is short and has only lower-case letters.
+    #[must_use]
+    pub fn may_be_word(text: &str) -> bool {
+        text.len() <= 8 && text.bytes().all(|byte| byte.is_ascii_lowercase())
     }
 
     /// Reads a secret from a file. The secret is empty until the file is usable.
@@ -53,7 +81,7 @@ impl Secret {
 
     fn with_file(mut self, path: &Path) -> Self {
         let last_read = Mutex::new(LastRead {
-            text: self.text.clone(),
+            text: Arc::clone(&self.text),
             has_failed: false,
         });
         let path = path.to_owned();
@@ -79,14 +107,16 @@ impl Secret {
         let (result, mut last_read) = (read(&file.path), file.last_read.lock());
         let had_failed = std::mem::replace(&mut last_read.has_failed, result.is_err());
         match result {
-            Ok(text) => last_read.text = text,
+            Ok(text) if text == *last_read.text => {}
+            Ok(text) => last_read.text = register(text),
             Err(_) if had_failed => {}
             Err(error) => warn!(
                 code = "SEC005", file = %file.path.display(), %error,
                 "cannot use the secret file, keeping its last value"
             ),
         }
-        Self::new(last_read.text.as_str())
+        let text = Arc::clone(&last_read.text);
+        Self { text, file: None }
     }
 
     /// Returns the file that the secret comes from.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::mask::{is_secret, mask_urls};
+use super::mask::{is_secret, mask_query, mask_urls};
 
 /// The text of one configuration file.
 pub(super) struct SourceFile {
@@ -192,9 +192,13 @@ impl Value {
     /// Converts the value to JSON. With `masked`, secrets and URL passwords are hidden.
     pub(super) fn to_json(&self, masked: bool) -> serde_json::Value {
         let item = |node: &Node| node.value.to_json(masked);
-        let member = |entry: &Entry| match masked && is_secret(&entry.key) {
-            true => (entry.key.clone(), serde_json::Value::from("***")),
-            false => (entry.key.clone(), item(&entry.node)),
+        let member = |entry: &Entry| {
+            let value = match entry.node.text() {
+                _ if masked && is_secret(&entry.key) => "***".into(),
+                Some(path) if masked && entry.key == "path" => mask_query(path).into(),
+                _ => item(&entry.node),
+            };
+            (entry.key.clone(), value)
         };
         match self {
             Self::Text(text) if masked => mask_urls(text).into(),

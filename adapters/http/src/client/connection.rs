@@ -15,6 +15,7 @@ use weida_net::http::{
 use weida_net::{BrokerUrl, Disconnect};
 
 use super::response::describe;
+use super::secrets::RequestSecrets;
 use crate::config::broker::Server;
 use crate::metrics;
 
@@ -67,6 +68,8 @@ pub(crate) struct Response {
     pub(crate) body: Vec<u8>,
     /// Whether the body is complete, or `None` if reading it timed out.
     pub(crate) body_result: Option<Result<(), BodyError>>,
+    /// The secrets of the request, unless it was successful.
+    pub(crate) secrets: RequestSecrets,
 }
 
 /// Sends requests to one server. The caller limits how many it sends at once.
@@ -107,6 +110,7 @@ impl Client {
         request: Request<Bytes>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
+        let (target, fields) = (request.uri().clone(), self.server.fields());
         let response = self.http.send(request.map(full_body)).await;
         let response = response.inspect_err(|error| match error {
             HttpError::Connect(_) => {}
@@ -121,14 +125,22 @@ impl Client {
         let mut body = Vec::new();
         let read = timeout(limit.time, read_body(incoming, limit.bytes, &mut body));
         let body_result = read.await.ok().map(|result| result.map(drop));
+        let secrets = match head.status.is_success() {
+            true => RequestSecrets::default(),
+            false => {
+                let query = target.query().unwrap_or(&self.server.query);
+                RequestSecrets::new(&self.server.path, query, &fields)
+            }
+        };
         self.record(
             matches!(head.status.as_u16(), 502..=504)
-                .then(|| describe(head.status, &head.headers, &body)),
+                .then(|| describe(head.status, &head.headers, &body, &secrets)),
         );
         Ok(Response {
             head,
             body,
             body_result,
+            secrets,
         })
     }
 

@@ -9,6 +9,7 @@ use weida_bridge::{DropCause, Outcome, Refusal, Untrusted};
 use weida_net::BrokerUrl;
 use weida_net::http::URLS;
 
+use super::secrets::RequestSecrets;
 use crate::config::broker::split_url;
 
 /// The longest `Retry-After` that is obeyed.
@@ -66,15 +67,21 @@ pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUr
 }
 
 /// Describes an unsuccessful response with its status and the start of its body.
-pub(crate) fn describe(status: StatusCode, fields: &HeaderMap, body: &[u8]) -> String {
+pub(crate) fn describe(
+    status: StatusCode,
+    fields: &HeaderMap,
+    body: &[u8],
+    secrets: &RequestSecrets,
+) -> String {
     let mut text = status.to_string();
     let location = fields.get(LOCATION).and_then(|value| value.to_str().ok());
-    let body = String::from_utf8_lossy(body.trim_ascii());
+    let body = secrets.redact(&String::from_utf8_lossy(body.trim_ascii()));
     // Writing to a string cannot fail.
     let _: std::fmt::Result = match location.filter(|_| status.is_redirection()) {
         Some(location) => {
             let without_query = location.split('?').next().unwrap_or_default();
-            let location = Untrusted(without_query);
+            let location = secrets.redact(without_query);
+            let location = Untrusted(&location);
             write!(text, " to {location:?}; correct `url` or `path`")
         }
         // An HTML page only repeats the status.

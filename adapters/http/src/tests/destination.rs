@@ -21,6 +21,10 @@ async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_se
         ("odd name", "1"),
         ("gateway.principal", "user:ann"),
         ("x-site", "forged"),
+        ("X_Site", "forged"),
+        ("x.api.key", "forged"),
+        ("weida.peer", "forged"),
+        ("idempotency_key", "forged"),
         ("Authorization", "forged"),
         ("X_Forwarded_For", "forged"),
         ("Weida-Peer", "forged"),
@@ -46,6 +50,10 @@ async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_se
         ("unit", Some("%C2%B0C%0D%0Ahost: x")),
         ("odd%20name", Some("1")),
         ("x_forwarded_for", None),
+        ("x_site", None),
+        ("x.api.key", None),
+        ("weida.peer", None),
+        ("idempotency_key", None),
         ("weida-peer", None),
         ("mqtt.retain", None),
     ] {
@@ -121,6 +129,23 @@ async fn client_errors_are_dead_lettered_with_the_servers_words() {
     assert_eq!(hook.dead_letters(2).await, causes);
     let reason = "the server answered the POST to /in with 422 Unprocessable Entity: \"no id\"";
     assert_eq!(hook.status(), reason);
+}
+
+#[tokio::test]
+async fn secrets_that_the_server_repeats_are_redacted() {
+    let broker = "url = 'http://ADDRESS/hooks/Pa%2Bth1?k=Query1'\nusername = 'u'\n\
+                  password = 'hunter'\nhttp.secret_headers.X-Key.secret = 'Head1/Head2'";
+    let mut hook = Webhook::with_broker(broker, "path = '/in?sig=Route1'").await;
+    let body = r"no \/hooks\/Pa+th1 Query1 Route1 hunter dTpodW50ZXI= Head1%2FHead2";
+    hook.send("t", &["1"]).await;
+    let response = format!(
+        "HTTP/1.1 400 X\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    hook.next().await.write(&response);
+    hook.dead_letters(1).await;
+    let expected = r#": "no \\***\\*** *** *** *** *** ***%2F***""#;
+    assert!(hook.status().ends_with(expected), "{}", hook.status());
 }
 
 #[tokio::test]

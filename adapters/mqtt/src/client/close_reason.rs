@@ -1,6 +1,7 @@
 //! Reasons for which a broker connection ends or a connection attempt fails.
 
 use tracing::warn;
+use weida_bridge::config::Secret;
 use weida_net::DisconnectKind;
 
 use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};
@@ -155,7 +156,9 @@ pub(super) fn describe(code: ReasonCode, reason_string: Option<&Utf8Bytes>) -> S
     match reason_string {
         Some(reason_string) => format!(
             "{code}, \"{:.256}\"",
-            reason_string.as_str().escape_debug().to_string()
+            Secret::redact_all(reason_string.as_str())
+                .escape_debug()
+                .to_string()
         ),
         None => code,
     }

@@ -15,6 +15,7 @@ use weida_bridge::access::auth::Identity;
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::adapter::clients::{Activity, ClientRegistration};
 use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
+use weida_bridge::config::Secret;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{
     Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, RouteId, SessionRef,
@@ -470,7 +471,7 @@ impl SocketContext {
             Some(format!(
                 "{} refused the connection: {:?}; check the credentials, keys and socket type",
                 entry.endpoint,
-                Untrusted(reason)
+                Untrusted(&Secret::redact_all(reason))
             ))
         });
         reasons.collect::<Option<Vec<_>>>()?.pop()
@@ -488,7 +489,7 @@ impl SocketContext {
                 warn!(
                     socket = &*self.config.name,
                     endpoint = entry.endpoint,
-                    reason = ?Untrusted(reason),
+                    reason = ?Untrusted(&Secret::redact_all(reason)),
                     "connection refused by the peer, retrying in 30 s"
                 );
                 now
@@ -513,7 +514,7 @@ impl SocketContext {
             info!(
                 socket = &*self.config.name,
                 cause = RefusedCause::as_str(cause),
-                detail = ?Untrusted(&event.detail),
+                detail = ?Untrusted(&Secret::redact_all(&event.detail)),
                 "connect refused"
             );
         };
@@ -596,7 +597,7 @@ fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
             *last_error = Some(format!(
                 "{}: {:?}",
                 event.endpoint,
-                Untrusted(&event.detail)
+                Untrusted(&Secret::redact_all(&event.detail))
             ));
         }
         _ => {}

@@ -182,8 +182,12 @@ impl Sender {
                 )),
             };
         }
-        let Response { head, body, .. } =
-            self.exchange(target, messages, BodyLimit::IGNORED).await?;
+        let Response {
+            head,
+            body,
+            secrets,
+            ..
+        } = self.exchange(target, messages, BodyLimit::IGNORED).await?;
         if head.status.is_success() {
             return Ok(Outcome::Accepted);
         }
@@ -191,7 +195,7 @@ impl Sender {
             "the server answered the {} to {} with {}",
             self.encoder.method,
             self.encoder.display_path(target),
-            response::describe(head.status, &head.headers, &body)
+            response::describe(head.status, &head.headers, &body, &secrets)
         );
         let pause = response::pause(head.status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(head.status, pause.is_some()), reason);
@@ -273,12 +277,18 @@ fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
     let (status, fields) = (response.head.status, &response.head.headers);
     let too_large = |error| Failure::new(Outcome::Dropped(DropCause::HeadersTooLarge), error);
     let mut headers = headers::read(fields).map_err(too_large)?;
-    headers.retain(|name, _| name != headers::STATUS);
+    // An error may repeat the request's secrets, which the requester must not learn.
+    let secrets = &response.secrets;
+    headers.retain(|name, value| name != headers::STATUS && secrets.redact(value) == value);
+    let payload = match str::from_utf8(&response.body) {
+        Ok(text) if !status.is_success() => secrets.redact(text).into(),
+        _ => response.body.into(),
+    };
     headers
         .push(headers::STATUS, status.as_str())
         .map_err(too_large)?;
     Ok(Outcome::Reply(Box::new(Reply {
-        payload: response.body.into(),
+        payload,
         content_type: headers::content_type(fields),
         failure: match status.as_u16() {
             200..=299 => None,
