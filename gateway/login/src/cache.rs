@@ -46,6 +46,12 @@ impl<V: Clone> Cache<V> {
         (Instant::now() < *expiry).then(|| value.clone())
     }
 
+    pub(crate) fn retain(&self, keep: impl Fn(&V) -> bool) {
+        for half in &mut *self.halves.lock() {
+            half.retain(|_, (_, value)| keep(value));
+        }
+    }
+
     pub(crate) fn insert(&self, key: CacheKey, value: V, ttl: Duration) {
         let [newer, older] = &mut *self.halves.lock();
         if newer.len() >= self.capacity / 2 {

@@ -1,14 +1,16 @@
 //! Asks an HTTP server whether a client may log in. `docs/logins.md` specifies the exchange.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::StatusCode;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 use tracing::warn;
-use weida_bridge::access::auth::{Identity, Login, LoginError, address_group};
+use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError, address_group};
 use weida_bridge::config::Secret;
 use weida_net::UrlError;
 
@@ -38,7 +40,17 @@ pub(crate) struct Callout {
     pub(crate) config: CalloutConfig,
     endpoint: JsonEndpoint,
     permits: Arc<FairSemaphore>,
-    cache: Cache<Identity>,
+    cache: Cache<AcceptedLogin>,
+    /// The number of calls of [`forget`](Self::forget). A response that one of them has overtaken
+    /// is not cached.
+    generation: Mutex<u64>,
+}
+
+#[derive(Clone)]
+struct AcceptedLogin {
+    identity: Identity,
+    address: Option<IpAddr>,
+    client_id: Option<Arc<str>>,
 }
 
 /// The reason why the server has neither accepted nor rejected a login.
@@ -72,7 +84,21 @@ impl Callout {
             endpoint: JsonEndpoint::new(&config.url, config.ca_file.as_ref())?,
             permits: FairSemaphore::new(MAX_REQUESTS, MAX_WAITING),
             cache: Cache::new(MAX_CACHED),
+            generation: Mutex::new(0),
         })
+    }
+
+    /// Removes the logins of some clients from the cache.
+    pub(crate) fn forget(&self, is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {
+        *self.generation.lock() += 1;
+        self.cache.retain(|login| {
+            let client = ClientInfo {
+                address: login.address,
+                client_id: login.client_id.as_deref(),
+                ..ClientInfo::default()
+            };
+            !is_selected(&login.identity, client)
+        });
     }
 
     /// Returns the cached decision, or asks the server. Any failure rejects the login.
@@ -89,9 +115,10 @@ impl Callout {
         // The decision may depend on any of these fields.
         let body = body.to_string();
         let key = self.cache.key(&[body.as_bytes()]);
-        if let Some(identity) = self.cache.get(key) {
-            return Ok(identity);
+        if let Some(cached) = self.cache.get(key) {
+            return Ok(cached.identity);
         }
+        let asked_in = *self.generation.lock();
         let result = timeout(self.config.timeout.get(), self.ask(login, body)).await;
         let decision = result.unwrap_or(Err(CalloutError::Timeout));
         let identity = decision.map_err(|error| {
@@ -103,7 +130,17 @@ impl Callout {
             expiry.duration_since(SystemTime::now()).unwrap_or_default()
         });
         let ttl = self.config.cache_ttl.get().min(remaining);
-        self.cache.insert(key, identity.clone(), ttl);
+        // The client chooses the length of its ID.
+        let client_id = login.client.client_id.filter(|id| id.len() <= 256);
+        let accepted = AcceptedLogin {
+            identity: identity.clone(),
+            address: login.client.address,
+            client_id: client_id.map(Arc::from),
+        };
+        let generation = self.generation.lock();
+        if *generation == asked_in {
+            self.cache.insert(key, accepted, ttl);
+        }
         Ok(identity)
     }
 

@@ -12,6 +12,9 @@ use crate::http::parse_url;
 use crate::keys::{KeySet, MIN_SECRET_BYTES};
 use crate::passwd::{PasswdError, PasswordFile};
 
+/// The path of an issuer's metadata, below the issuer's URL.
+pub(crate) const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+
 /// `[[credential]]`: a source of logins. Set one of `file`, `jwt` and `http`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 pub struct CredentialConfig {
@@ -26,12 +29,13 @@ pub struct CredentialConfig {
     pub tenant: Option<String>,
 }
 
-/// An issuer of JSON Web Tokens. Set one of `jwks_url`, `key_file` and `secret`.
+/// An issuer of JSON Web Tokens. Set at most one of `jwks_url`, `key_file` and `secret`. Without
+/// them, the keys are found by OpenID discovery at `issuer`.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct JwtConfig {
-    /// The URL of the issuer's JSON Web Key Set. It is fetched every minute, on reload, and when
-    /// a token names an unknown key.
+    /// The URL of the issuer's JSON Web Key Set or discovery document. The keys are fetched every
+    /// minute, on reload, and when a token names an unknown key.
     pub jwks_url: Option<String>,
     /// A file with the issuer's public keys, as PEM or as a JSON Web Key Set. It is read again when
     /// it changes.
@@ -40,13 +44,15 @@ pub struct JwtConfig {
     pub secret: Option<Secret>,
     /// The required `iss` claim. It must be set with `jwks_url`.
     pub issuer: Option<String>,
-    /// The accepted values of the `aud` claim. It must be set with `jwks_url`. Without it, only
-    /// tokens without that claim are accepted.
+    /// The accepted values of the `aud` claim. It must be set if the keys are fetched. Without it,
+    /// only tokens without that claim are accepted.
     pub audience: OneOrMany<String>,
     /// The claim that holds the user name.
     #[default("sub".into())]
     pub user_claim: String,
-    /// A PEM file with the authorities to trust for `jwks_url`. The default is the system's.
+    /// A bearer token for fetching the keys, such as that of a Kubernetes service account.
+    pub token: Option<Secret>,
+    /// A PEM file with the authorities to trust when fetching the keys. The default is the system's.
     pub ca_file: Option<FilePath>,
 }
 
@@ -108,16 +114,30 @@ impl CredentialConfig {
 }
 
 impl JwtConfig {
+    /// Returns the URL of the key set or of the discovery document, unless the keys are local.
+    pub(crate) fn keys_url(&self) -> Option<String> {
+        let is_local = self.key_file.is_some() || self.secret.is_some();
+        let issuer = self.issuer.as_ref();
+        let issuer = issuer.filter(|issuer| !is_local && issuer.contains("://"));
+        let discovery = |issuer: &String| issuer.trim_end_matches('/').to_owned() + DISCOVERY_PATH;
+        self.jwks_url.clone().or_else(|| issuer.map(discovery))
+    }
+
     fn check(&self, section: &Section, out: &mut Diagnostics) {
-        check_exactly_one(&["jwks_url", "key_file", "secret"], section, out);
-        if let Some(url) = &self.jwks_url {
-            if check_url(url, "jwks_url", self.ca_file.as_ref(), section, out) {
-                report!(out, error "E023" at section.value("jwks_url"),
+        let url = self.keys_url();
+        let is_discovered = url.is_some() && self.jwks_url.is_none();
+        if !is_discovered {
+            check_exactly_one(&["jwks_url", "key_file", "secret"], section, out);
+        }
+        if let Some(url) = &url {
+            let key = if is_discovered { "issuer" } else { "jwks_url" };
+            if check_url(url, key, self.ca_file.as_ref(), section, out) {
+                report!(out, error "E023" at section.value(key),
                     "an attacker on the network could replace keys that are fetched without TLS";
                     help: "start the URL with https://, or save the keys and set `key_file`");
             }
             if self.issuer.is_none() || self.audience.is_empty() {
-                report!(out, error "E009" at section.key("jwks_url"),
+                report!(out, error "E009" at section.key(key),
                     "without `issuer` and `audience`, tokens for other services would be accepted";
                     help: "set both to the `iss` and `aud` claims of your clients' tokens");
             }
@@ -127,6 +147,9 @@ impl JwtConfig {
             && let Some(bytes) = files::read(path, &location, out)
         {
             match KeySet::parse_file(&bytes) {
+                Ok(keys) if keys.is_empty() => report!(out, warning "W015" at location,
+                    "{} has no usable key, so all tokens are rejected", path.display();
+                    help: "add a public key for RSA, P-256, P-384 or Ed25519 signatures"),
                 Ok(keys) if keys.has_secret() => files::check_private(path, &location, out),
                 Ok(_) => {}
                 Err(error) => report!(out, error "E052" at location, "{}: {error}", path.display();

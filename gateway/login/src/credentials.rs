@@ -1,6 +1,6 @@
 //! The active sources of logins, and the choice between them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use weida_bridge::BoxFuture;
 use weida_bridge::access::auth::scram::{Key, Verifier, sign};
 use weida_bridge::access::auth::{
-    Authenticator, Identity, Login, LoginError, Security, address_group,
+    Authenticator, ClientInfo, Identity, Login, LoginError, Security, address_group,
 };
 use weida_bridge::config::AuthMethod;
 
@@ -95,15 +95,23 @@ impl Credentials {
             .for_each(|jwks| jwks.mark_stale());
     }
 
+    /// Returns the name of each token issuer whose keys cannot be fetched or that has none, with a
+    /// description of the problem.
+    #[must_use]
+    pub fn key_problems(&self) -> BTreeMap<String, String> {
+        let tenants = self.tenants.load();
+        let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+        issuers.filter_map(Issuer::problem).collect()
+    }
+
     /// Fetches the keys of token issuers. Tokens of an issuer with a URL are rejected unless this
     /// runs. When an issuer withdraws a key, `security` closes the connections that relied on it.
     pub async fn run(&self, security: &Security) -> Infallible {
         loop {
             let tenants = self.tenants.load_full();
             let issuers = tenants.values().flat_map(|sources| &sources.issuers);
-            let fetchers = issuers
-                .filter_map(Issuer::jwks)
-                .map(|jwks| jwks.run(security));
+            let fetchers =
+                issuers.filter_map(|issuer| Some(issuer.jwks()?.run(&issuer.config, security)));
             let mut fetchers = FuturesUnordered::from_iter(fetchers);
             tokio::select! {
                 Some(never) = fetchers.next() => return never,
@@ -150,6 +158,7 @@ impl Credentials {
             && hash.is_none()
         {
             let (identity, url) = (callout.verify(login).await?, callout.config.url.clone());
+            let identity = identity.with_method(AuthMethod::Http);
             return Ok(self.bind(identity, login.tenant, move |sources| {
                 let callout = sources.callout.as_ref();
                 callout.is_some_and(|callout| callout.config.url == url)
@@ -160,7 +169,9 @@ impl Credentials {
         let from = address_group(login.client.address);
         let matches = (self.passwords).matches(login.user, checked, login.password, from);
         match (matches.await?, hash) {
-            (true, Some(hash)) => Ok(self.password_identity(login.tenant, login.user, hash)),
+            (true, Some(hash)) => Ok(self
+                .password_identity(login.tenant, login.user, hash)
+                .with_method(AuthMethod::Password)),
             _ => Err(LoginError::WRONG_PASSWORD),
         }
     }
@@ -177,6 +188,7 @@ impl Credentials {
             return Ok(identity);
         }
         let (identity, issuance) = Box::pin(jwt::verify(&sources.issuers, login.password)).await?;
+        let identity = identity.with_method(AuthMethod::Jwt);
         let identity = self.bind(identity, login.tenant, move |sources| {
             let mut issuers = sources.issuers.iter();
             issuers.any(|issuer| issuer.accepts(&issuance))
@@ -202,6 +214,12 @@ impl Authenticator for Credentials {
         !is_for_issuer(login)
     }
 
+    fn forget(&self, is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {
+        let tenants = self.tenants.load();
+        let callouts = tenants.values().flat_map(|sources| &sources.callout);
+        callouts.for_each(|callout| callout.forget(is_selected));
+    }
+
     fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
         let tenants = self.tenants.load();
         let Some(sources) = tenants.get(tenant.unwrap_or_default()) else {
@@ -210,7 +228,8 @@ impl Authenticator for Credentials {
         if let Some(hash) = sources.hash(user)
             && let Some(verifier) = Verifier::parse(hash)
         {
-            return (verifier, Some(self.password_identity(tenant, user, hash)));
+            let identity = self.password_identity(tenant, user, hash);
+            return (verifier, Some(identity.with_method(AuthMethod::Scram)));
         }
         let like = sources.decoy(user).and_then(Verifier::parse);
         let decoy = Verifier::decoy(&sources.decoy_key(), user, like.as_ref());

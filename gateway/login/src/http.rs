@@ -70,16 +70,18 @@ impl JsonEndpoint {
     ) -> Result<(StatusCode, Vec<u8>), RequestError> {
         let mut request = Request::new(json.clone().unwrap_or_default());
         *request.uri_mut() = self.target.clone().into();
-        let media_type = HeaderValue::from_static("application/json");
+        let mut accepted = HeaderValue::from_static("application/json");
         if json.is_some() {
             *request.method_mut() = Method::POST;
-            (request.headers_mut()).insert(CONTENT_TYPE, media_type.clone());
+            (request.headers_mut()).insert(CONTENT_TYPE, accepted.clone());
         } else {
             // A GET request is rare, and a firewall may have silently dropped its last connection.
             self.client.reset();
+            // Kubernetes serves its keys only as the first type (RFC 7517 §8.5).
+            accepted = HeaderValue::from_static("application/jwk-set+json, application/json, */*");
         }
         let headers = request.headers_mut();
-        headers.insert(ACCEPT, media_type);
+        headers.insert(ACCEPT, accepted);
         if let Some(token) = token {
             let value = format!("Bearer {token}").parse();
             headers.insert(AUTHORIZATION, value.or(Err(RequestError::Token))?);

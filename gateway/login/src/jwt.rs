@@ -32,7 +32,7 @@ type Claims = Map<String, Value>;
 
 /// One configured issuer of tokens.
 pub(crate) struct Issuer {
-    config: JwtConfig,
+    pub(crate) config: JwtConfig,
     keys: Keys,
 }
 
@@ -109,12 +109,12 @@ impl Issuer {
     /// Reads the issuer's keys, or takes over those that one of `previous` has fetched.
     pub(crate) fn load(config: &JwtConfig, previous: &[Self]) -> Result<Self, LoadError> {
         provider::install();
-        let has_same_url = |old: &&Self| {
-            (&old.config.jwks_url, &old.config.ca_file) == (&config.jwks_url, &config.ca_file)
-        };
+        let url = config.keys_url();
+        let has_same_url =
+            |old: &&Self| old.config.keys_url() == url && old.config.ca_file == config.ca_file;
         let keys = if let Some(jwks) = previous.iter().filter(has_same_url).find_map(Self::jwks) {
             Keys::Remote(Arc::clone(jwks))
-        } else if let Some(url) = &config.jwks_url {
+        } else if let Some(url) = &url {
             Keys::Remote(Arc::new(Jwks::new(url, config.ca_file.as_ref())?))
         } else if let Some(path) = &config.key_file {
             let bytes = read_small(path, MIB).map_err(|error| LoadError::file(path, error))?;
@@ -140,6 +140,20 @@ impl Issuer {
             Keys::Local(keys) => Arc::clone(keys),
             Keys::Remote(jwks) => jwks.keys(),
         }
+    }
+
+    /// Returns the issuer's name and the reason, if its keys are missing or may be outdated.
+    pub(crate) fn problem(&self) -> Option<(String, String)> {
+        const NO_KEYS: &str = "the issuer has no usable key, so all its tokens are rejected";
+        let problem = match self
+            .jwks()
+            .map_or(Some(Ok(())), |jwks| jwks.last_result())?
+        {
+            Ok(()) => self.keys().is_empty().then(|| NO_KEYS.to_owned())?,
+            Err(error) => format!("cannot fetch the token keys: {error}"),
+        };
+        let name = self.config.issuer.as_deref().unwrap_or("jwt");
+        Some((name.to_owned(), problem))
     }
 
     fn is_named(&self, claims: &Claims) -> bool {

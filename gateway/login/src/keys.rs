@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// The shortest HMAC secret (RFC 7518 §3.2).
 pub(crate) const MIN_SECRET_BYTES: usize = 32;
@@ -58,10 +58,16 @@ impl KeySet {
         });
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(bytes).map_while(Result::ok);
         let keys = keys.chain(certified).filter_map(|der| public_key(&der));
-        Self::new(keys.filter_map(Key::new).collect())
+        let keys = Vec::from_iter(keys.filter_map(Key::new));
+        match keys.is_empty() {
+            true => Err(KeyError::Empty),
+            false => Self::new(keys),
+        }
     }
 
     /// Parses a JSON Web Key Set from a server. Symmetric keys are skipped, as they are public.
+    ///
+    /// The result may be empty, because an issuer can withdraw its last key.
     pub(crate) fn parse_published(bytes: &[u8]) -> Result<Self, KeyError> {
         let mut keys = json_keys(bytes)?;
         keys.retain(|key| !key.is_secret());
@@ -70,10 +76,13 @@ impl KeySet {
 
     fn new(keys: Vec<Key>) -> Result<Self, KeyError> {
         match keys.len() {
-            0 => Err(KeyError::Empty),
-            1..=MAX_KEYS => Ok(Self(keys)),
+            0..=MAX_KEYS => Ok(Self(keys)),
             _ => Err(KeyError::TooMany),
         }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns whether the set has a symmetric key.
@@ -116,10 +125,6 @@ impl Key {
 
 /// Returns the signature keys of a JSON Web Key Set, and skips all others (RFC 7517 §5).
 fn json_keys(bytes: &[u8]) -> Result<Vec<Key>, KeyError> {
-    #[derive(Deserialize)]
-    struct Document {
-        keys: Vec<Value>,
-    }
     let key = |value: &Value| {
         let jwk = Jwk::deserialize(value).ok()?;
         matches!(
@@ -135,8 +140,16 @@ fn json_keys(bytes: &[u8]) -> Result<Vec<Key>, KeyError> {
             ..key
         })
     };
-    let document: Document = serde_json::from_slice(bytes).or(Err(KeyError::Json))?;
-    Ok(document.keys.iter().filter_map(key).collect())
+    let document: Map<String, Value> = serde_json::from_slice(bytes).or(Err(KeyError::Json))?;
+    let entries = document.get("keys").and_then(Value::as_array);
+    let entries = entries.ok_or(KeyError::Json)?;
+    let keys = Vec::from_iter(entries.iter().filter_map(key));
+    // Only a well-formed set may withdraw all keys. Each key has a type (RFC 7517 §4.1).
+    let is_well_formed = entries.iter().all(|entry| entry["kty"].is_string());
+    match keys.is_empty() && !is_well_formed {
+        true => Err(KeyError::Json),
+        false => Ok(keys),
+    }
 }
 
 /// Extracts the key from a `SubjectPublicKeyInfo` (RFC 5280 §4.1).

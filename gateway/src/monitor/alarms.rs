@@ -14,6 +14,7 @@ use weida_bridge::RouteId;
 use weida_bridge::adapter::Incident;
 use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
+use weida_login::Credentials;
 
 use super::GatewayState;
 use crate::storage::RouteStorage;
@@ -305,6 +306,11 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         let message = "files of the store were deleted, moved or replaced; STO009, STO010 or STO011 \
                        in the log says what to do";
         current.push(alarm("store_missing", "store", message.to_owned()));
+    }
+    if let Some(registry) = state.started_registry() {
+        let problems = registry.process().shared::<Credentials>().key_problems();
+        let problems = problems.into_iter();
+        current.extend(problems.map(|(issuer, problem)| alarm("token_keys", &issuer, problem)));
     }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";

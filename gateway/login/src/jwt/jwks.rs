@@ -9,13 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
+use serde::Deserialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::warn;
+use weida_bridge::Untrusted;
 use weida_bridge::access::auth::Security;
-use weida_bridge::config::FilePath;
+use weida_bridge::config::{FilePath, Secret};
 use weida_net::UrlError;
 
+use crate::config::{DISCOVERY_PATH, JwtConfig};
 use crate::http::{JsonEndpoint, RequestError};
 use crate::keys::{KeyError, KeySet};
 
@@ -34,6 +37,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The keys at one URL.
 pub(crate) struct Jwks {
     endpoint: JsonEndpoint,
+    /// Whether the URL is that of the issuer's metadata, which name the URL of the keys.
+    is_discovery: bool,
     state: watch::Sender<State>,
     wanted: Notify,
     /// Whether a fetch was requested that no login waits for.
@@ -45,6 +50,15 @@ struct State {
     keys: Arc<KeySet>,
     /// The end of the last fetch, and whether it succeeded.
     last_fetch: Option<(Instant, bool)>,
+    /// The reason why the last fetch failed.
+    error: Option<String>,
+}
+
+/// The metadata of an issuer (OpenID Connect Discovery 1.0 §3).
+#[derive(Deserialize)]
+struct Metadata {
+    issuer: String,
+    jwks_uri: String,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +69,14 @@ enum FetchError {
     Timeout,
     #[error("status {0}, but expected 200")]
     Status(StatusCode),
+    #[error("status {0}; set `jwt.token_file` to a token that may read the keys")]
+    Unauthorized(StatusCode),
+    #[error("the discovery document has no `issuer` or no valid `jwks_uri`")]
+    Metadata,
+    #[error("the discovery document is that of the issuer {:?}; correct `jwt.issuer`", Untrusted(.0))]
+    OtherIssuer(String),
+    #[error("the `jwks_uri` of the discovery document does not start with https://")]
+    Unencrypted,
     #[error(transparent)]
     Keys(#[from] KeyError),
 }
@@ -63,6 +85,7 @@ impl Jwks {
     pub(super) fn new(url: &str, ca_file: Option<&FilePath>) -> Result<Self, UrlError> {
         Ok(Self {
             endpoint: JsonEndpoint::new(url, ca_file)?,
+            is_discovery: url.ends_with(DISCOVERY_PATH),
             state: watch::Sender::default(),
             wanted: Notify::new(),
             is_stale: AtomicBool::new(false),
@@ -71,6 +94,12 @@ impl Jwks {
 
     pub(super) fn keys(&self) -> Arc<KeySet> {
         Arc::clone(&self.state.borrow().keys)
+    }
+
+    /// Returns the result of the last fetch, if there was one.
+    pub(super) fn last_result(&self) -> Option<Result<(), String>> {
+        let state = self.state.borrow();
+        (state.last_fetch).map(|_| state.error.clone().map_or(Ok(()), Err))
     }
 
     /// Requests a fetch without waiting for it.
@@ -88,7 +117,7 @@ impl Jwks {
     }
 
     /// Fetches the keys regularly and on demand. The future can be dropped and created again.
-    pub(crate) async fn run(&self, security: &Security) -> Infallible {
+    pub(crate) async fn run(&self, config: &JwtConfig, security: &Security) -> Infallible {
         loop {
             let last_fetch = self.state.borrow().last_fetch;
             if let Some((at, succeeded)) = last_fetch {
@@ -105,7 +134,7 @@ impl Jwks {
                 {
                 }
             }
-            let result = timeout(FETCH_TIMEOUT, Box::pin(self.fetch())).await;
+            let result = timeout(FETCH_TIMEOUT, Box::pin(self.fetch(config))).await;
             let result = result.unwrap_or(Err(FetchError::Timeout));
             let keys = result.inspect_err(|error| {
                 let server = &self.endpoint.server;
@@ -114,6 +143,7 @@ impl Jwks {
             let previous = self.keys();
             self.state.send_modify(|state| {
                 state.last_fetch = Some((Instant::now(), keys.is_ok()));
+                state.error = keys.as_ref().err().map(ToString::to_string);
                 if let Ok(keys) = keys {
                     state.keys = Arc::new(keys);
                 }
@@ -124,10 +154,39 @@ impl Jwks {
         }
     }
 
-    async fn fetch(&self) -> Result<KeySet, FetchError> {
-        match self.endpoint.request(None, None).await? {
-            (StatusCode::OK, body) => Ok(KeySet::parse_published(&body)?),
-            (status, _) => Err(FetchError::Status(status)),
+    async fn fetch(&self, config: &JwtConfig) -> Result<KeySet, FetchError> {
+        let token = config.token.as_ref().map(Secret::current);
+        let token = token.as_ref().map(Secret::expose);
+        let mut body = get(&self.endpoint, token).await?;
+        if self.is_discovery {
+            body = get(&self.discover(&body, config)?, token).await?;
         }
+        Ok(KeySet::parse_published(&body)?)
+    }
+
+    /// Returns the URL of the keys from a discovery document.
+    fn discover(&self, document: &[u8], config: &JwtConfig) -> Result<JsonEndpoint, FetchError> {
+        let metadata: Metadata = serde_json::from_slice(document).or(Err(FetchError::Metadata))?;
+        // OpenID Connect Discovery 1.0 §4.3
+        if config.issuer.as_ref() != Some(&metadata.issuer) {
+            return Err(FetchError::OtherIssuer(metadata.issuer));
+        }
+        let endpoint = JsonEndpoint::new(&metadata.jwks_uri, config.ca_file.as_ref());
+        let endpoint = endpoint.or(Err(FetchError::Metadata))?;
+        let is_local = endpoint.server.is_loopback() && self.endpoint.server.is_loopback();
+        match endpoint.server.tls || is_local {
+            true => Ok(endpoint),
+            false => Err(FetchError::Unencrypted),
+        }
+    }
+}
+
+async fn get(endpoint: &JsonEndpoint, token: Option<&str>) -> Result<Vec<u8>, FetchError> {
+    match endpoint.request(None, token).await? {
+        (StatusCode::OK, body) => Ok(body),
+        (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
+            Err(FetchError::Unauthorized(status))
+        }
+        (status, _) => Err(FetchError::Status(status)),
     }
 }

@@ -51,6 +51,26 @@ async fn server_receives_the_login_and_names_the_user() {
 }
 
 #[tokio::test]
+async fn disconnect_removes_only_the_selected_logins_from_the_cache() {
+    let server = Server::start(200, ALLOW).await;
+    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    for (selector, keeps_bob) in [
+        ("user:ann", true),
+        ("address:192.0.2.0/24", false),
+        ("client-id:press", false),
+    ] {
+        server.respond(200, ALLOW);
+        for user in ["ann", "bob"] {
+            gateway.log_in(user, "secret").await.unwrap();
+        }
+        server.respond(403, "");
+        gateway.security.disconnect(&selector.parse().unwrap());
+        gateway.log_in("ann", "secret").await.unwrap_err();
+        assert_eq!(gateway.log_in("bob", "secret").await.is_ok(), keeps_bob);
+    }
+}
+
+#[tokio::test]
 async fn only_an_explicit_approval_logs_in() {
     let server = Server::start(200, ALLOW).await;
     let gateway = Gateway::start(&[Http], &[config(&server)]);

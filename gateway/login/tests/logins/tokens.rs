@@ -240,6 +240,79 @@ async fn refresh_finds_a_withdrawn_key_without_a_login() {
 }
 
 #[tokio::test]
+async fn key_set_without_a_usable_key_withdraws_the_last_one() {
+    let symmetric = json!({ "keys": [{ "kty": "oct", "k": BASE64.encode(SECRET.as_bytes()) }] });
+    let server = Server::start(200, &key_set(&[1])).await;
+    let remote = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
+    let gateway = Gateway::start(&[Jwt], &remote);
+    let identity = gateway.log_in("", &ed25519(1).1).await.unwrap();
+    server.respond(200, &symmetric.to_string());
+    gateway.log_in("", &signed(json!({}))).await.unwrap_err();
+    assert!(!identity.is_accepted());
+    assert!(gateway.credentials.key_problems()["idp"].contains("no usable key"));
+
+    let folder = tempfile::tempdir().unwrap();
+    let local = |keys| config(|jwt| jwt.key_file = crate::write(&folder, "keys", &key_set(keys)));
+    gateway.reload(&local(&[1]));
+    assert!(identity.is_accepted());
+    gateway.reload(&local(&[]));
+    assert!(!identity.is_accepted());
+}
+
+#[tokio::test]
+async fn keys_are_discovered_at_the_issuer_and_fetched_with_a_token() {
+    let keys = Server::start(200, &key_set(&[1])).await;
+    let server = Server::start(200, "").await;
+    let issuer = server.url.replace("?v=1", "/");
+    let config = config(|jwt| {
+        jwt.issuer = Some(issuer.clone());
+        jwt.token = Some(Secret::new("t0ken"));
+    });
+    let key = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();
+    let claims = claims(json!({ "iss": issuer }));
+    let token = token(&json!({ "alg": "EdDSA" }), &claims, |text| {
+        key.sign(text).as_ref().into()
+    });
+    for (named, url, problem) in [
+        ("other", &*keys.url, "correct `jwt.issuer`"),
+        (&*issuer, "http://keys.invalid/", "https://"),
+    ] {
+        server.respond(
+            200,
+            &json!({ "issuer": named, "jwks_uri": url }).to_string(),
+        );
+        let gateway = Gateway::start(&[Jwt], &config);
+        gateway.log_in("", &token).await.unwrap_err();
+        assert!(gateway.credentials.key_problems()[&issuer].contains(problem));
+    }
+    let document = json!({ "issuer": issuer, "jwks_uri": keys.url });
+    server.respond(200, &document.to_string());
+    let gateway = Gateway::start(&[Jwt], &config);
+    gateway.log_in("", &token).await.unwrap();
+    let [first, second] = [server, keys].map(|server| server.state.lock().requests[0].clone());
+    assert!(first.starts_with("GET /auth/.well-known/openid-configuration "));
+    for text in ["Bearer t0ken", "application/jwk-set+json", "user-agent: "] {
+        assert!(second.contains(text), "{second}");
+    }
+}
+
+#[tokio::test]
+async fn lists_keep_their_values_and_mark_omitted_ones() {
+    let gateway = Gateway::start(&[Jwt], &with_secret(SECRET));
+    let token = signed(json!({
+        "a": ["x", 7], "b": ["y", {}], "c": Vec::from_iter(0..300), "realm": { "id": "r" },
+    }));
+    let identity = gateway.log_in("", &token).await.unwrap();
+    let values = |name| {
+        let claims = identity.claims().filter(|(other, _)| *other == name);
+        Vec::from_iter(claims.map(|(_, value)| value))
+    };
+    assert_eq!([values("a"), values("b")], [["x", "7"], ["y", ""]]);
+    assert_eq!(values("c")[252..], ["252", ""]);
+    assert_eq!(values("realm.id"), ["r"]);
+}
+
+#[tokio::test]
 async fn key_server_that_lies_or_hangs_affects_only_unknown_keys() {
     let server = Server::start(200, &key_set(&[1])).await;
     let config = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
@@ -247,10 +320,11 @@ async fn key_server_that_lies_or_hangs_affects_only_unknown_keys() {
     let [known, unknown] = [1, 2].map(|number| ed25519(number).1);
     let identity = gateway.log_in("", &known).await.unwrap();
 
-    let symmetric = json!({ "keys": [{ "kty": "oct", "k": BASE64.encode(SECRET.as_bytes()) }] });
-    server.respond(200, &symmetric.to_string());
-    let error = gateway.log_in("", &signed(json!({}))).await.unwrap_err();
+    assert!(gateway.credentials.key_problems().is_empty());
+    server.respond(200, r#"{"keys": [{"error": "try later"}]}"#);
+    let error = gateway.log_in("", &unknown).await.unwrap_err();
     assert!(matches!(error, LoginError::Unavailable(_)), "{error}");
+    assert!(gateway.credentials.key_problems()["idp"].starts_with("cannot fetch"));
 
     server.state.lock().response = None;
     let (error, ()) = tokio::join!(gateway.log_in("", &unknown), async {

@@ -131,6 +131,7 @@ pub(in crate::admin) async fn end(
         principal,
         ..
     } = find(&state, &id)?;
+    state.bans().security().forget(&principal);
     let ended = usize::from(state.end_session(number, purge));
     info!(
         code = "ADM002",

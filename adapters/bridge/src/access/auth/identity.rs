@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use crate::Principal;
+use crate::config::AuthMethod;
 
 /// An authenticated client: its names and claims, and the conditions under which they stay valid.
 ///
@@ -19,6 +20,7 @@ struct Inner {
     user_name: Option<Box<str>>,
     claims: Vec<(Box<str>, Box<str>)>,
     expiry: Option<SystemTime>,
+    method: Option<AuthMethod>,
     check: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -32,6 +34,7 @@ impl Identity {
             user_name: None,
             claims: Vec::new(),
             expiry: None,
+            method: None,
             check: None,
         }))
     }
@@ -64,7 +67,7 @@ impl Identity {
         self
     }
 
-    /// Adds values of `{claim.NAME}` in ACL patterns.
+    /// Adds values of `{claim.NAME}` in ACL patterns. A repeated name is a list.
     #[must_use]
     pub fn with_claims<N: Into<Box<str>>, V: Into<Box<str>>>(
         mut self,
@@ -81,6 +84,19 @@ impl Identity {
     pub fn with_expiry(mut self, expiry: SystemTime) -> Self {
         Arc::make_mut(&mut self.0).expiry = Some(expiry);
         self
+    }
+
+    /// Sets the method with which the client has logged in.
+    #[must_use]
+    pub fn with_method(mut self, method: AuthMethod) -> Self {
+        Arc::make_mut(&mut self.0).method = Some(method);
+        self
+    }
+
+    /// Returns false if the client has logged in with a method that is not among `methods`.
+    #[must_use]
+    pub fn has_method_of(&self, methods: &[AuthMethod]) -> bool {
+        self.0.method.is_none_or(|method| methods.contains(&method))
     }
 
     /// Sets a function that returns whether the active configuration still accepts the client's
@@ -110,7 +126,7 @@ impl Identity {
         name.or_else(|| self.0.principal.user_name())
     }
 
-    /// Returns the value of a claim.
+    /// Returns the first value of a claim.
     #[must_use]
     pub fn claim(&self, name: &str) -> Option<&str> {
         self.claims()

@@ -85,6 +85,10 @@ pub trait Authenticator: Send + Sync + fmt::Debug {
         true
     }
 
+    /// Forgets the remembered decisions about some clients, so that their next login is checked
+    /// again.
+    fn forget(&self, _is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {}
+
     /// Returns a user's SCRAM verifier, and the identity that a valid proof gets. For an unknown
     /// user, returns a decoy and `None`.
     fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>);

@@ -117,8 +117,7 @@ impl Security {
             return Err(LoginError::Banned);
         }
         let authenticator = self.authenticator();
-        // Clients without a user name would all share one entry of the throttle.
-        let is_limited = !login.user.is_empty() && authenticator.is_guessable(login);
+        let is_limited = authenticator.is_guessable(login);
         if is_limited && self.is_throttled(login) {
             return Err(LoginError::Throttled);
         }
@@ -131,6 +130,10 @@ impl Security {
             Err(error @ LoginError::Denied(_)) if is_limited => {
                 self.record_failure(login);
                 Err(error)
+            }
+            Ok(identity) if is_limited && login.user.is_empty() => {
+                self.throttle.lock().record_token(login);
+                Ok(identity)
             }
             result => result,
         }
@@ -212,8 +215,26 @@ impl Security {
         self.check(identity, client).map(|()| registration)
     }
 
-    /// Closes the connections of some clients, and returns their number.
+    /// Makes the next login of a principal reach the authentication server.
+    pub fn forget(&self, principal: &str) {
+        self.authenticator()
+            .forget(&|identity, _| identity.principal().as_str() == principal);
+    }
+
+    /// Closes the connections of some clients, and returns their number. Their next login reaches
+    /// the authentication server.
     pub fn disconnect(&self, clients: &ClientSelector) -> usize {
+        // Some protocols send the client ID only after the login.
+        let connections = self.connections.lock().by_number.clone();
+        let connected = connections
+            .values()
+            .filter(|connection| clients.matches(Some(&connection.identity), connection.client()))
+            .map(|connection| connection.identity.principal().as_str());
+        let connected = BTreeSet::from_iter(connected);
+        self.authenticator().forget(&|identity, client| {
+            clients.matches(Some(identity), client)
+                || connected.contains(identity.principal().as_str())
+        });
         self.close_matching(|connection| {
             let matches = clients.matches(Some(&connection.identity), connection.client());
             matches.then_some(Revocation::Disconnected)

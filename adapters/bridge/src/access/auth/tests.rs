@@ -65,6 +65,25 @@ async fn guessing_locks_one_user_at_one_address_for_a_minute() {
 }
 
 #[tokio::test]
+async fn guessing_bearer_tokens_locks_out_all_but_those_accepted_from_that_address() {
+    let (security, users) = security();
+    users.set("", "token");
+    log_in(&security, 1, "", "token").await.unwrap();
+    for host in [1, 2] {
+        for guess in ["1", "2", "3", "4", "5"] {
+            let error = log_in(&security, host, "", guess).await.unwrap_err();
+            assert_eq!(error, LoginError::WRONG_PASSWORD);
+        }
+    }
+    for (host, token) in [(1, "6"), (2, "token")] {
+        let error = log_in(&security, host, "", token).await.unwrap_err();
+        assert_eq!(error, LoginError::Throttled);
+    }
+    log_in(&security, 1, "", "token").await.unwrap();
+    log_in(&security, 3, "", "token").await.unwrap();
+}
+
+#[tokio::test]
 async fn repeated_outdated_password_locks_no_client_out() {
     let (security, _) = security();
     for _ in 0..100 {

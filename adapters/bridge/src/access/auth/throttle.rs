@@ -2,8 +2,11 @@
 //!
 //! Only distinct passwords count. A device that repeats an outdated password is not guessing, and
 //! must not lock out the other devices that share its user name and address.
+//!
+//! Bearer tokens have no user name, so those of one address share an entry. A token that was
+//! accepted from that address is exempt from its lockout.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
@@ -27,6 +30,8 @@ const MAX_REMEMBERED: usize = 8;
 pub(super) struct LoginThrottle {
     hasher: RandomState,
     entries: HashMap<u64, Failures>,
+    /// The newer and the older half of the accepted tokens.
+    tokens: [HashSet<u64>; 2],
 }
 
 #[derive(Debug)]
@@ -41,12 +46,29 @@ struct Failures {
 impl LoginThrottle {
     fn key(&self, login: &Login<'_>) -> u64 {
         let address = address_group(login.client.address);
-        self.hasher.hash_one((address, login.tenant, login.user))
+        let listener = login.user.is_empty().then_some(login.client.listener);
+        self.hasher
+            .hash_one((address, login.tenant, login.user, listener))
+    }
+
+    fn secret(&self, login: &Login<'_>) -> u64 {
+        self.hasher.hash_one((self.key(login), login.password))
+    }
+
+    /// Exempts an accepted token from the lockouts of its address.
+    pub(super) fn record_token(&mut self, login: &Login<'_>) {
+        let token = self.secret(login);
+        let [newer, older] = &mut self.tokens;
+        if newer.len() >= MAX_ENTRIES / 2 {
+            *older = std::mem::take(newer);
+        }
+        newer.insert(token);
     }
 
     pub(super) fn is_locked(&self, login: &Login<'_>, now: Instant) -> bool {
         let failures = self.entries.get(&self.key(login));
         failures.is_some_and(|failures| failures.is_locked && now < failures.until)
+            && !(self.tokens.iter()).any(|half| half.contains(&self.secret(login)))
     }
 
     pub(super) fn record_failure(&mut self, login: &Login<'_>, limits: &Limits, now: Instant) {
@@ -60,7 +82,11 @@ impl LoginThrottle {
             passwords: SmallVec::new(),
         };
         let key = self.key(login);
-        let password = self.hasher.hash_one((key, login.password)) as u32;
+        let secret = self.secret(login);
+        for half in &mut self.tokens {
+            half.remove(&secret);
+        }
+        let password = secret as u32;
         let failures = self.entries.entry(key).or_insert_with(fresh);
         if failures.until <= now {
             *failures = fresh();

@@ -112,6 +112,7 @@ fn authorize<I>(server: &ServerContext<I>, owner: &ConnectionHandle, will: &Publ
     };
     owner.set_will_access(server.permissions_of(&owner.login()).unwrap_or_default());
     is_valid
+        && identity.has_method_of(&server.group_auth)
         && server.knows(&server.group_auth, identity)
         && owner.access().may_set_will(&will.topic, will.retain)
 }

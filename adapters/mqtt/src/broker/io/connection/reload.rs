@@ -19,7 +19,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         let login = self.client_handle.login();
         let access = server.permissions_of(&login).ok();
-        let access = access.filter(|_| server.knows(&server.config.common.auth, &login.identity));
+        let (methods, identity) = (&server.config.common.auth, &login.identity);
+        let access =
+            access.filter(|_| identity.has_method_of(methods) && server.knows(methods, identity));
         let access = access.ok_or(DisconnectRequest::Revoked)?;
         self.login_watch.set_has_permission(!access.is_empty());
         self.session.waker().wake();
