@@ -11,12 +11,17 @@ use weida_store::DamageKind;
 
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
 use crate::config::{Config, StoreEngine, StoreSettings, load};
+use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::DataDir;
 use crate::storage::log::tools::{self, Findings, Snapshot};
 use crate::storage::log::{FolderError, open_error};
 
 /// Minimum time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The note for a store that was replaced without its bans.
+pub(super) const LOST_BANS: &str =
+    "only the bans of the backup apply; add later ones again, which the audit log lists";
 
 /// The tables that `status` lists: their names in JSON and text, and their keys' first byte.
 const TABLES: [(&str, &str, u8); 7] = [
@@ -166,11 +171,30 @@ fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
     let _lock = lock(config)?;
     let folder = &config.store.path;
     let backup = open_intact(source, folder)?;
-    let restored = backup.restore(folder, &mut progress("copied"));
+    // A restore must not let a banned client back in.
+    let key = BANS_KEY;
+    let bans_of = |store: &Snapshot| match store.reader.get(&key).ok()? {
+        Some(row) => row.value,
+        None => Some(bytes::Bytes::new()),
+    };
+    let current = Snapshot::open(folder).ok().as_ref().and_then(bans_of);
+    let (bans, only_in_backup) = merge_ban_rows(
+        current.as_deref().unwrap_or_default(),
+        &bans_of(&backup).unwrap_or_default(),
+    );
+    let has_bans = current.as_ref().is_some_and(|row| !row.is_empty());
+    let kept = has_bans.then_some((&*key, &*bans));
+    let restored = backup.restore(folder, kept, &mut progress("copied"));
     let (rows, previous) =
         restored.map_err(|error| fail("cannot restore the store", folder, &error))?;
     print_findings(&backup.findings);
     print_previous(previous);
+    if current.is_none() {
+        terminal::note(LOST_BANS);
+    }
+    for clients in only_in_backup {
+        terminal::out(format!("restored the ban of {clients:?}"));
+    }
     Ok(terminal::out(format!("restored {rows} records")))
 }
 

@@ -19,7 +19,7 @@ use weida_bridge::{Store, StoreError};
 const MAX_BANS: usize = 10_000;
 
 /// The key of the row, whose value is a JSON list of [`BanInfo`].
-const KEY: Bytes = Bytes::from_static(b"!bans");
+pub(crate) const BANS_KEY: Bytes = Bytes::from_static(b"!bans");
 
 /// A ban.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -30,6 +30,22 @@ pub struct BanInfo {
     pub until: Option<u64>,
     /// The operator's note.
     pub reason: Option<String>,
+}
+
+/// Returns a row with the bans of a store and of the backup that replaces it, and the clients that
+/// only the backup bans. A damaged row counts as empty.
+pub(crate) fn merge_ban_rows(current: &[u8], backup: &[u8]) -> (Vec<u8>, Vec<String>) {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let parse = |row| {
+        let bans = serde_json::from_slice::<Vec<BanInfo>>(row).unwrap_or_default();
+        let active = (bans.into_iter()).filter(|ban| ban.until.is_none_or(|until| now < until));
+        BTreeMap::from_iter(active.map(|ban| (ban.clients.clone(), ban)))
+    };
+    let (current, mut restored) = (parse(current), parse(backup));
+    restored.retain(|clients, _| !current.contains_key(clients));
+    let all = Vec::from_iter(current.values().chain(restored.values()));
+    let row = serde_json::to_vec(&all).expect("the list has no maps");
+    (row, restored.into_keys().collect())
 }
 
 /// The reason why the bans cannot be changed.
@@ -85,7 +101,7 @@ impl BanList {
     /// Fails if the store cannot be read.
     pub async fn open(&self, store: Arc<dyn Store>) -> Result<(), StoreError> {
         let mut state = self.state.lock().await;
-        let row = store.get(KEY).await?;
+        let row = store.get(BANS_KEY).await?;
         *self.location.lock() = Location::Store(store);
         self.load(&mut state, row.unwrap_or_else(|| "[]".into()));
         Ok(())
@@ -194,7 +210,7 @@ impl BanList {
         self.row.send_replace(Some(row.clone()));
         if let Some(store) = self.store()? {
             // An operator must be able to ban the client that has filled the store.
-            let batch = Batch::new().put(KEY, row).with_reserve();
+            let batch = Batch::new().put(BANS_KEY, row).with_reserve();
             store.batch(batch).await?.await?;
         }
         Ok(())
@@ -263,7 +279,12 @@ mod tests {
             assert!(is_banned(&bans, "ann") && !is_banned(&bans, "bob"));
         }
         for row in [r#"[{"clients": "user:ann", "until": 1}]"#, ""] {
-            store.put(KEY, row.into()).await.unwrap().await.unwrap();
+            store
+                .put(BANS_KEY, row.into())
+                .await
+                .unwrap()
+                .await
+                .unwrap();
             assert_eq!(open().await.list().await, []);
         }
     }

@@ -43,6 +43,7 @@ use crate::telemetry::traces::Tracer;
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
 pub use self::alarms::{Alarm, RaisedAlarm};
+pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
 pub use self::bans::{BanError, BanInfo, BanList};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};

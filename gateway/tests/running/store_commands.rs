@@ -116,6 +116,21 @@ fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
 }
 
 #[test]
+fn restore_keeps_the_bans_of_both_stores() {
+    let mut gateway = Gateway::run(crate::harness::MQTT);
+    gateway.stdout_of("bans add client-id:earlier");
+    gateway.stdout_of("store backup copy");
+    gateway.stdout_of("bans remove client-id:earlier");
+    gateway.stdout_of("bans add client-id:later");
+    gateway.stop();
+    let output = gateway.stdout_of("store restore copy");
+    assert!(output.contains("ban of \"client-id:earlier\""), "{output}");
+    gateway.start();
+    let codes = ["earlier", "later", "other"].map(|id| gateway.dial().connect(id));
+    assert_eq!(codes, [0x8A, 0x8A, 0]);
+}
+
+#[test]
 fn damaged_backup_does_not_replace_the_store() {
     let (mut gateway, _socket) = with_backlog();
     gateway.stdout_of("store backup copy");

@@ -88,21 +88,28 @@ impl Snapshot {
             return Err(FolderError::NotEmpty(folder.to_owned()));
         }
         let fs = Arc::new(Directory::new(folder));
-        self.copy(Import::begin(fs, Options::default(), || Ok(()))?, progress)
+        let import = Import::begin(fs, Options::default(), || Ok(()))?;
+        self.copy(import, None, progress)
     }
 
-    /// Replaces the store at `folder` by this one. Returns the number of rows, and the folder that
-    /// now holds the previous store.
+    /// Replaces the store at `folder` by this one, with the row `kept` in place of its own. Returns
+    /// the number of rows, and the folder that now holds the previous store.
     pub(crate) fn restore(
         &self,
         folder: &Path,
+        kept: Option<(&[u8], &[u8])>,
         progress: Progress<'_>,
     ) -> Result<(u64, Option<PathBuf>), FolderError> {
         let (import, previous) = replace(folder)?;
-        Ok((self.copy(import, progress)?, previous))
+        Ok((self.copy(import, kept, progress)?, previous))
     }
 
-    fn copy(&self, mut import: Import, progress: Progress<'_>) -> Result<u64, FolderError> {
+    fn copy(
+        &self,
+        mut import: Import,
+        kept: Option<(&[u8], &[u8])>,
+        progress: Progress<'_>,
+    ) -> Result<u64, FolderError> {
         let total = self.reader.usage().rows;
         let (mut start, mut done, mut copied) = (Vec::new(), 0, 0);
         loop {
@@ -114,6 +121,9 @@ impl Snapshot {
             import.put(intact.inspect(|_| copied += 1))?;
             done += rows.len() as u64;
             progress(done, total);
+        }
+        if kept.is_some() {
+            import.put(kept)?;
         }
         import.finish()?;
         Ok(copied)
