@@ -19,4 +19,4 @@ pub use self::adapter::{HttpBroker, HttpListener, ListenerHandle, adapters};
 pub use self::config::broker::{
     BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
 };
-pub use self::config::listener::SourceConfig;
+pub use self::config::listener::{SignatureConfig, SourceConfig};

@@ -7,4 +7,5 @@
 mod connection;
 mod handler;
 pub(crate) mod login;
+mod memory;
 pub(crate) mod server;

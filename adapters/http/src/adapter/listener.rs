@@ -99,6 +99,13 @@ impl Adapter for HttpListener {
                     "{text:?} is not a valid filter: {error}"; help: "{FILTER_HELP}");
             }
         }
+        if let Some(signature) = &source.signature
+            && http::HeaderName::try_from(&signature.header).is_err()
+        {
+            report!(out, error "E011" at cx.section.value("signature.header"),
+                "{:?} is not a valid header name", signature.header;
+                help: "write the name of the header that has the signature");
+        }
         let mut methods = cx.instance().common.auth.iter();
         SourceCaps {
             filters: source.topic.to_vec(),

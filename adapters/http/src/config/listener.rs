@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::OneOrMany;
+use weida_bridge::config::{OneOrMany, Secret};
 
 /// `route.from` at an HTTP listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
@@ -14,4 +14,23 @@ pub struct SourceConfig {
     pub topic: OneOrMany<String>,
     /// Makes the route carry requests, and returns the destination's reply as the response.
     pub reply: bool,
+    /// Accepts only requests with an HMAC-SHA256 signature of their body, as GitHub sends it.
+    pub signature: Option<SignatureConfig>,
+    /// Headers that reach the destination although they look like credentials, such as
+    /// `"X-Gitlab-Token"`. A trailing `*` is a wildcard.
+    pub keep_headers: Vec<String>,
+}
+
+/// The signature that a request must have.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct SignatureConfig {
+    /// The secret that the sender signs with.
+    pub secret: Secret,
+    /// The header with the signature, in hexadecimal or Base64, with or without `sha256=`.
+    #[serde(default = "default_signature_header")]
+    pub header: String,
+}
+
+fn default_signature_header() -> String {
+    "X-Hub-Signature-256".into()
 }

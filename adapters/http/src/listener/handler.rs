@@ -1,7 +1,7 @@
 //! Turns a request into a message.
 //!
-//! The checks run in this order: login, method, topic, ACL, route, size. The body is read last, so
-//! only a client that may publish can make the listener buffer one.
+//! The checks run in this order: login, method, topic, ACL, route, size, signature. The body is read
+//! late, so only a client that may publish can make the listener buffer one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use http::request::Parts;
 use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
-use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::access::acl::Pattern;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
@@ -23,6 +22,7 @@ use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
 use super::login::Session;
+use super::memory::BodyReservation;
 use super::server::{FREE_BODY_BYTES, Settings};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
 use crate::routes::source::response::{self, Response};
@@ -45,6 +45,8 @@ enum RequestError {
     NotAuthorized,
     #[error("the login is no longer valid")]
     Revoked,
+    #[error("the signature of the body is missing or not valid")]
+    Signature,
     #[error("no route takes messages with this topic")]
     NoRoute,
     #[error(transparent)]
@@ -64,6 +66,7 @@ impl RequestError {
             Self::Method => (StatusCode::METHOD_NOT_ALLOWED, Cause::Unsupported),
             Self::CrossSite | Self::NotAuthorized => (StatusCode::FORBIDDEN, Cause::NotAuthorized),
             Self::Revoked => (StatusCode::FORBIDDEN, Cause::NotAuthenticated),
+            Self::Signature => (StatusCode::UNAUTHORIZED, Cause::NotAuthenticated),
             Self::Path(_) => (StatusCode::BAD_REQUEST, Cause::BadName),
             Self::NoRoute => (StatusCode::NOT_FOUND, Cause::BadName),
             Self::Headers(_) => (
@@ -139,7 +142,14 @@ impl Connection {
         if routes.is_empty() {
             return Err(RequestError::NoRoute);
         }
-        let (payload, _memory) = self.read_body(settings, body).await?;
+        let verifiers = || routes.iter().flat_map(|source| &source.signature);
+        if verifiers().any(|verifier| verifier.signature(&head.headers).is_none()) {
+            return Err(RequestError::Signature);
+        }
+        let (payload, _memory) = self.read_body(settings, session, body).await?;
+        if !verifiers().all(|verifier| verifier.verify(&head.headers, &payload)) {
+            return Err(RequestError::Signature);
+        }
         let mut envelope = Envelope::new(Topic::new(&TOPICS, name), payload, Instant::now());
         envelope.session = Some(Arc::clone(&session.client.reference));
         envelope.content_type = headers::content_type(&head.headers);
@@ -170,8 +180,9 @@ impl Connection {
     async fn read_body(
         &self,
         settings: &Settings,
+        session: &Session,
         mut body: Incoming,
-    ) -> Result<(Bytes, Option<SemaphorePermit<'_>>), RequestError> {
+    ) -> Result<(Bytes, Option<BodyReservation<'_>>), RequestError> {
         let (listener, limit) = (&self.listener, settings.max_body_bytes());
         if body.size_hint().lower() > limit as u64 {
             return Err(BodyError::TooLarge(limit).into());
@@ -179,12 +190,20 @@ impl Connection {
         if listener.process.pressure.stops_reading() {
             return Err(RequestError::NoMemory);
         }
-        let (mut payload, mut memory) = (Vec::new(), None::<SemaphorePermit<'_>>);
+        let (mut payload, mut memory) = (Vec::new(), None::<BodyReservation<'_>>);
         let mut deadline = Instant::now() + settings.handshake_timeout();
         loop {
-            let frame = timeout_at(deadline, body.frame()).await;
+            let next = timeout_at(deadline, body.frame());
+            let frame = match &memory {
+                Some(memory) => memory.evicted.run_until_cancelled(next).await,
+                None => Some(next.await),
+            };
+            let frame = frame.ok_or(RequestError::NoMemory)?;
             let frame = frame.map_err(|_| RequestError::TooSlow)?;
             let Some(frame) = frame.transpose().map_err(BodyError::from)? else {
+                if let Some(memory) = &memory {
+                    memory.complete().ok_or(RequestError::NoMemory)?;
+                }
                 // The route counts only the length toward its buffer.
                 return Ok((payload.into_boxed_slice().into(), memory));
             };
@@ -196,12 +215,13 @@ impl Connection {
             }
             let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
             if size > FREE_BODY_BYTES {
-                let permit = listener.body_memory.try_acquire_many(bytes);
-                let permit = permit.map_err(|_| RequestError::NoMemory)?;
-                match &mut memory {
-                    Some(memory) => memory.merge(permit),
-                    None => memory = Some(permit),
-                }
+                let memory = memory.get_or_insert_with(|| {
+                    let principal = session.client.reference.principal.clone();
+                    let principal = principal.unwrap_or_else(Principal::anonymous);
+                    listener.body_memory.reserve(principal, self.address.ip())
+                });
+                let grown = memory.grow(chunk.len(), Instant::now());
+                grown.ok_or(RequestError::NoMemory)?;
             }
             payload.extend_from_slice(&chunk);
             deadline = (deadline + TIME_PER_BYTE * bytes).min(Instant::now() + IDLE_TIMEOUT);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -19,14 +18,16 @@ use weida_bridge::{ComponentContext, Principal, Rejection, RouteTable, TaskScope
 use weida_net::ServerTls;
 
 use super::connection;
+use super::memory::BodyMemory;
 use crate::config::listener::SourceConfig;
 use crate::routes::source::RouteSource;
+use crate::routes::source::signature::SignatureVerifier;
 use crate::routes::topic::Filter;
 
 pub(crate) const DEFAULT_MAX_SESSIONS: usize = 4096;
 /// The largest request head, which is also the size of a connection's read buffer.
 pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
-/// The part of each body that does not count toward [`ListenerState::body_memory`], so that large
+/// The part of each body that does not count toward the [`BodyMemory`], so that large
 /// uploads cannot block small messages.
 pub(crate) const FREE_BODY_BYTES: usize = 16 << 10;
 /// The least memory for the remainders of all bodies.
@@ -72,6 +73,13 @@ impl Settings {
             routes.push(RouteSource {
                 route: source.spec.route.clone(),
                 filters: filters.collect::<Result<_, _>>()?,
+                signature: source.config.signature.as_ref().map(SignatureVerifier::new),
+                kept_headers: source
+                    .config
+                    .keep_headers
+                    .iter()
+                    .map(String::as_str)
+                    .collect(),
                 handle: cx.source(&source.spec.route.id)?,
             });
         }
@@ -100,8 +108,7 @@ pub(crate) struct ListenerState {
     pub(crate) name: Arc<str>,
     pub(crate) tls: Option<ServerTls>,
     pub(crate) process: Arc<Process>,
-    /// One permit for each byte of the bodies in memory.
-    pub(crate) body_memory: Semaphore,
+    pub(super) body_memory: BodyMemory,
     /// By the first digit of the status code: up to 3, 4 and 5.
     responses: [Counter; 3],
     settings: RwLock<Arc<Settings>>,
@@ -145,7 +152,7 @@ impl ListenerState {
             name: Arc::clone(name),
             tls: tls.transpose()?,
             process: Arc::clone(&cx.process),
-            body_memory: Semaphore::new(body_memory(&settings.config)),
+            body_memory: BodyMemory::new(body_memory(&settings.config), settings.max_body_bytes()),
             responses: ["2xx", "4xx", "5xx"].map(responses),
             admission: Admission::new(&settings.limits),
             settings: RwLock::new(Arc::new(settings)),

@@ -1,15 +1,18 @@
 //! Passes a message to its routes, and waits until they have taken responsibility for it.
 
 pub(crate) mod response;
+pub(crate) mod signature;
 
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weida_bridge::{Ack, Envelope, Outcome, Route, SourceHandle};
+use weida_bridge::{Ack, Envelope, HeaderNames, Outcome, Route, SourceHandle};
 
 use self::response::Response;
+use self::signature::SignatureVerifier;
+use super::headers::is_credential;
 use super::topic::Filter;
 
 /// How long a route may take to accept a message. It is shorter than the timeout of most clients,
@@ -21,6 +24,9 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(25);
 pub(crate) struct RouteSource {
     pub(crate) route: Route,
     pub(crate) filters: Vec<Filter>,
+    pub(crate) signature: Option<SignatureVerifier>,
+    /// The credentials that the route forwards.
+    pub(crate) kept_headers: HeaderNames,
     /// Forked for each message.
     pub(crate) handle: SourceHandle,
 }
@@ -44,10 +50,26 @@ pub(crate) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Opt
 }
 
 impl RouteSource {
+    /// Returns whether a header of the client is a credential that the route does not forward. A
+    /// verified signature is one, because it would let a subscriber repeat the request.
+    fn withholds(&self, name: &str) -> bool {
+        let is_signature =
+            |verifier: &SignatureVerifier| verifier.config.header.eq_ignore_ascii_case(name);
+        (is_credential(name) || self.signature.as_ref().is_some_and(is_signature))
+            && !self.kept_headers.contains_any_spelling(name, true)
+    }
+
     /// Returns the response, and whether the route filtered the message.
     async fn publish(&self, envelope: &Envelope) -> (Response, bool) {
         let mut envelope = envelope.clone();
         envelope.redeliverable = !self.route.is_request;
+        if envelope
+            .headers
+            .iter()
+            .any(|(name, _)| self.withholds(name))
+        {
+            envelope.headers.retain(|name, _| !self.withholds(name));
+        }
         let mut handle = self.handle.fork();
         let session = envelope.session.as_ref();
         let principal = session.and_then(|session| session.principal.clone());

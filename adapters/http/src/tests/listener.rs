@@ -22,12 +22,16 @@ use crate::{HttpListener, ListenerHandle};
 /// The login `ann:secret`.
 const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==\r\n";
 const ANONYMOUS: &str = "auth = ['anonymous']";
+const SIGNED: &str = r#"topic = "signed"
+signature.secret = "It's a Secret to Everybody"
+keep_headers = ["X-Gitlab-*"]"#;
 
-/// A listener with the route `r` for `in/#`, and two request routes for `ask`, of which one filters
+/// A listener with the route `r` for `in/#`, a route for `signed`, and two request routes for `ask`, of which one filters
 /// every request.
 struct TestListener {
     table: MemoryRouteTable,
     route: IngressProbe,
+    signed: IngressProbe,
     requests: IngressProbe,
     users: Arc<Users>,
     spec: ComponentSpec<HttpListener>,
@@ -41,6 +45,7 @@ impl TestListener {
         let mut spec = component::<HttpListener>(&format!("bind = '127.0.0.1:0'\n{keys}"));
         spec.sources = vec![
             route_end("r", "topic = 'in/#'", SinkCaps::new(&TOPICS), false),
+            route_end("signed", SIGNED, SinkCaps::new(&TOPICS), false),
             route_end("ask", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
             route_end("none", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
         ];
@@ -50,6 +55,7 @@ impl TestListener {
         ];
         let table = MemoryRouteTable::new();
         let route = table.add_ingress("r", Outcome::Accepted);
+        let signed = table.add_ingress("signed", Outcome::Accepted);
         let requests = table.add_ingress("ask", Outcome::Accepted);
         table.add_ingress("none", Outcome::Filtered);
         let (cx, users) = (
@@ -62,6 +68,7 @@ impl TestListener {
         Self {
             table,
             route,
+            signed,
             requests,
             users,
             spec,
@@ -125,6 +132,7 @@ async fn post_is_answered_only_after_the_route_has_the_message() {
     listener.route.hold();
     let mut client = listener.connect().await;
     let fields = "content-type: a/b\r\nunit: C\r\nauthorization: x\r\ncookie: x\r\n\
+                  X-Api-Key: x\r\nX-Gitlab-Token: x\r\nx_auth_token: x\r\napikey: x\r\n\
                   gateway.principal: x\r\nmqtt.retain: 1\r\nconnection: hop\r\nhop: 1\r\n\
                   traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n";
     client.send("/in/a%20b/c%2F+?query", fields).await;
@@ -137,6 +145,49 @@ async fn post_is_answered_only_after_the_route_has_the_message() {
     assert!(message.headers.iter().eq([("unit", "C")]) && message.trace.is_some());
     client.assert_silent().await;
     listener.route.release_all();
+    assert_eq!(client.status().await, 202);
+}
+
+/// The secret, the body and the signature are the example in GitHub's documentation.
+#[tokio::test]
+async fn only_a_signed_body_reaches_a_route_with_a_signature() {
+    const VALID: &str = "x-hub-signature-256: \
+        sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
+    let listener = TestListener::start(ANONYMOUS).await;
+    for (field, body, status) in [
+        ("unsigned: 1", "Hello, World!", 401),
+        ("x-hub-signature-256: sha256=", "Hello, World!", 401),
+        (&VALID[..VALID.len() - 2], "Hello, World!", 401),
+        (VALID, "Hello, World?", 401),
+        (VALID, "Hello, World!", 202),
+    ] {
+        let mut client = listener.connect().await;
+        let request = format!(
+            "POST /signed HTTP/1.1\r\n{field}\r\nx-gitlab-token: t\r\n\
+             content-length: 13\r\n\r\n{body}"
+        );
+        client.write(&request).await;
+        assert_eq!(client.status().await, status, "{field}");
+    }
+    assert_eq!(listener.signed.seen(), 1);
+    let message = listener.signed.next().await;
+    assert!(message.headers.iter().eq([("x-gitlab-token", "t")]));
+}
+
+#[tokio::test]
+async fn stalled_upload_of_one_user_leaves_room_for_another() {
+    let keys = "auth = ['password', 'anonymous']\nmax_message_bytes = '32MiB'";
+    let listener = TestListener::start(keys).await;
+    let head =
+        |login| format!("POST /in/ann/a HTTP/1.1\r\n{login}content-length: 31457280\r\n\r\n");
+    let (body, mut stalled) = ("x".repeat(30 << 20), Vec::new());
+    for _ in 0..2 {
+        let mut client = listener.connect().await;
+        client.write(&(head("") + &body[1..])).await;
+        stalled.push(client);
+    }
+    let mut client = listener.connect().await;
+    client.write(&(head(ANN) + &body)).await;
     assert_eq!(client.status().await, 202);
 }
 
@@ -351,7 +402,8 @@ async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
         clients.push(listener.connect().await);
         clients.last_mut().unwrap().write(&request).await;
     }
-    assert_eq!(clients[2].status().await, 503);
+    let statuses = clients.iter_mut().map(|client| Box::pin(client.status()));
+    assert_eq!(futures_util::future::select_all(statuses).await.0, 503);
     assert_eq!(listener.post("/ask", "").await, 202);
 }
 
