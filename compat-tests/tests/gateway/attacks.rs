@@ -11,10 +11,13 @@ mod user;
 mod wire;
 
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 use tokio::time::Instant;
 use weida_testkit::{bin, eventually_some};
 
@@ -90,6 +93,77 @@ async fn old_password_is_disconnected() {
         fixture.connect(&fixture.ann.credential()).await;
     };
     against(|_| true, attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_of_a_removed_login_method_is_disconnected() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let mut ann = fixture.connect(&fixture.ann.credential()).await;
+        fixture.edits.push(("['password']", "['jwt']".into()));
+        fixture.reload().await;
+        fixture.assert_disconnected(&mut ann).await;
+    };
+    against(|listener| listener.supports(Login::Token), attack).await;
+}
+
+/// Answers the requests of a callout with the current value of `allows`.
+async fn serve_logins(server: &TcpListener, allows: &AtomicBool) {
+    while let Ok((mut stream, _)) = server.accept().await {
+        let mut request = Vec::new();
+        while !request.ends_with(b"}") && stream.read_buf(&mut request).await.unwrap_or(0) > 0 {}
+        let allows = allows.load(Ordering::Relaxed);
+        let response = format!("HTTP/1.0 200 OK\r\n\r\n{{\"allow\": {allows}}}");
+        drop(stream.write_all(response.as_bytes()).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disconnected_client_is_checked_at_the_server_again() {
+    let attack = async |listener| {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, allows) = (server.local_addr().unwrap(), AtomicBool::new(true));
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let callout = format!("http = {{ url = 'http://{address}', timeout = '30s' }}");
+        fixture.edits = vec![
+            ("['password']", "['http']".into()),
+            ("file = 'passwords'", callout),
+        ];
+        fixture.reload().await;
+        let steps = async {
+            // The listener may still be restarting.
+            let credential = fixture.ann.credential();
+            let ann = eventually_some(|| fixture.try_connect(&credential), TIMEOUT).await;
+            allows.store(false, Ordering::Relaxed);
+            fixture
+                .command(&["sessions", "disconnect", "user:ann"])
+                .await;
+            fixture.assert_disconnected(&mut ann.unwrap()).await;
+            fixture.assert_locked_out(&credential).await;
+        };
+        tokio::select! {
+            () = serve_logins(&server, &allows) => panic!("the server has stopped"),
+            () = steps => {}
+        }
+    };
+    against(|listener| listener.supports(Login::Token), attack).await;
+}
+
+/// The token's roles are `x` and `data`. A ZeroMQ PULL socket has no topics.
+#[tokio::test(flavor = "multi_thread")]
+async fn list_claim_grants_each_of_its_values() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Token, Direction::Publish).await;
+        fixture.edits = vec![
+            ("['data']", "['{claim.roles}']".into()),
+            ("user:ann", "claim:roles=x".into()),
+        ];
+        fixture.reload().await;
+        fixture.connect(&fixture.ann.credential()).await;
+    };
+    let has_claims =
+        |listener: Listener| listener.supports(Login::Token) && listener != Listener::Zmq;
+    against(has_claims, attack).await;
 }
 
 async fn expire(login: Login) {

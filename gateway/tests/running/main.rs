@@ -9,6 +9,7 @@ mod logs;
 mod operators;
 mod queues;
 mod reserved;
+mod secrets;
 #[cfg(not(feature = "cluster"))]
 mod standalone;
 mod storage;

@@ -37,6 +37,8 @@ pub(super) struct Fixture {
     pub(super) ann: User,
     pub(super) bob: User,
     pub(super) eve: User,
+    /// Replacements in the configuration, which the next reload applies.
+    pub(super) edits: Vec<(&'static str, String)>,
     probe_address: SocketAddr,
     admin_address: SocketAddr,
     /// The gateway and the MQTT client, once they run.
@@ -62,6 +64,7 @@ impl Fixture {
             ann: User::new("ann", true),
             bob: User::new("bob", true),
             eve: User::new("eve", false),
+            edits: Vec::new(),
             probe_address: free_address(),
             admin_address: free_address(),
             running: None,
@@ -177,6 +180,10 @@ impl Fixture {
                 let rule = format!("principals = ['{principal}']\n{key} = ['{entry}']");
                 writeln!(text, "[[acl]]\nlistener = 'tested'\n{rule}").unwrap();
             }
+        }
+        for (from, to) in &self.edits {
+            assert!(text.contains(from), "{from} is not in {text}");
+            text = text.replace(from, to);
         }
         self.write("gateway.toml", &text);
     }

@@ -131,8 +131,9 @@ impl User {
 
 /// Returns a token for `subject`, signed with HS256.
 fn token(subject: &str, expiry: Duration) -> String {
-    let claims =
-        serde_json::json!({"sub": subject, "iss": "i", "aud": "a", "exp": expiry.as_secs()});
+    let claims = serde_json::json!({
+        "sub": subject, "iss": "i", "aud": "a", "exp": expiry.as_secs(), "roles": ["x", "data"],
+    });
     let parts = [r#"{"alg":"HS256"}"#, &claims.to_string()];
     let signed = parts
         .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part))
