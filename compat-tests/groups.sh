@@ -21,6 +21,7 @@ group faults "seeded faults over every protocol pair and recipe" "mosquitto rabb
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
 group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy"
+group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
 group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge"
 
@@ -40,6 +41,7 @@ prerequisite proton apt 5 "python3-qpid-proton libqpid-proton11-dev" \
     "/usr/lib/python3/dist-packages/proton /usr/include/proton/proactor.h"
 prerequisite libzmq apt 25 "libzmq3-dev" "/usr/include/zmq.h"
 prerequisite make apt 2 "make" "make"
+prerequisite curl apt 1 "curl" "curl"
 prerequisite openssl apt 5 "openssl" "openssl"
 prerequisite chromium apt 550 "chromium" "chromium"
 prerequisite prometheus apt 110 "prometheus" "promtool"
@@ -71,6 +73,8 @@ prerequisite broker-j Maven 30 \
 prerequisite rabbitmq4 conda-forge 330 "rabbitmq-server=4.2" "rabbitmq-4/bin/rabbitmq-server"
 prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook actionlint shellcheck" \
     "conda/bin/helm conda/bin/mdbook conda/bin/actionlint"
+prerequisite kube-apiserver conda-forge 530 "kubernetes-server=1.34 etcd" \
+    "kubernetes/bin/kube-apiserver kubernetes/bin/etcd"
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
