@@ -297,7 +297,7 @@ fn write_item<B: bytes::BufMut>(writer: &mut Writer<'_, B>, item: &ExtensionItem
 }
 
 /// Reads a value. Returns `None` if its type is not supported.
-fn read_value<'a>(reader: &mut Reader<'a>, key: u64) -> Option<ExtensionValue<'a>> {
+pub(crate) fn read_value<'a>(reader: &mut Reader<'a>, key: u64) -> Option<ExtensionValue<'a>> {
     let head = reader.pull().ok()?;
     if let Header::Array(Some(len)) = head {
         if len > MAX_EXTENSION_ITEMS {
