@@ -2,6 +2,7 @@
 //! survive a reload.
 
 mod headers;
+mod origin;
 mod queue;
 mod reply_list;
 mod resync;
@@ -18,7 +19,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{Pusher, Requester, Subscriber};
-use weida_bridge::adapter::{ComponentError, ComponentSpec, RouteStats};
+use weida_bridge::adapter::{ComponentError, ComponentSpec, Incident, RouteStats};
 use weida_bridge::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
 use self::queue::{ActiveQueues, QueueChanges};
@@ -129,6 +130,10 @@ struct Subscription {
 }
 
 impl ActiveRoutes {
+    pub(crate) fn incidents(&self) -> Vec<Incident> {
+        self.queues.incidents()
+    }
+
     pub(crate) fn refresh_metrics(&self) {
         self.queues.refresh_metrics();
     }

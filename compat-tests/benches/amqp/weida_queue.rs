@@ -69,7 +69,7 @@ async fn measure_weida(url: &str, length: RunLength) -> BenchResult<f64> {
     consumer.connect(url).await?;
     let receiver = Receiver::new(async move |arrived| {
         while let Ok(message) = consumer.recv().await {
-            message.ack();
+            message.ack_pipelined();
             arrived.add(1);
         }
     });

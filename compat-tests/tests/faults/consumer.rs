@@ -237,7 +237,7 @@ async fn weida_queue(url: &str, flows: &Flows) -> TestResult {
     loop {
         let message = consumer.recv().await?;
         flows.record_arrival(message.payload());
-        message.ack();
+        message.ack_pipelined();
     }
 }
 

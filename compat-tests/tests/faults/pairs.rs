@@ -188,8 +188,8 @@ impl Route {
             _ => Guarantee::AtLeastOnce,
         };
         let mut flow = MessageSeries::new(&self.name, guarantee);
-        // Each message has its own QUIC stream, and only a gateway restores their order.
-        flow.ordered = !matches!(self.destination, "peer" | "queue");
+        // Each message has its own QUIC stream, and a plain puller does not restore their order.
+        flow.ordered = self.destination != "peer";
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
             "zmq" => "zmq-in",

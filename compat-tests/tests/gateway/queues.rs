@@ -84,7 +84,7 @@ async fn consumer(runtime: &weida::Runtime, url: &str, prefetch: u32) -> weida::
     consumer
 }
 
-async fn next(consumer: &weida::QueueConsumer) -> weida::QueueMessage {
+async fn next(consumer: &weida::QueueConsumer) -> weida::Message {
     timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap()
 }
 
@@ -134,11 +134,11 @@ async fn our_clients_use_the_published_broker() {
     }
     let runtime = runtime();
     let single = consumer(&runtime, &broker.url, 1).await;
-    next(&single).await.ack();
+    next(&single).await.ack().await.unwrap();
     let empty = next(&single).await;
     assert_eq!(empty.payload(), b"");
     broker.wait_for(2, 1).await;
-    empty.ack();
+    empty.ack().await.unwrap();
     // The connection stays open, so only the consumer's reports can return a prefetched message.
     broker.wait_for(1, 1).await;
     single.close().await;
@@ -152,7 +152,7 @@ async fn our_clients_use_the_published_broker() {
     assert_eq!(again.payload(), payload);
     [again, other]
         .into_iter()
-        .for_each(weida::QueueMessage::ack);
+        .for_each(weida::Message::ack_pipelined);
     broker.wait_for(0, 0).await;
 }
 

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_bridge::engine::{DeadLetter, StoreUnavailable};
+use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
 use weida_bridge::store::{Batch, StoreClock};
 use weida_bridge::{DropCause, StoreError};
 
@@ -38,6 +39,8 @@ pub(crate) struct DeadLetterIndex {
     bytes: u64,
     /// The payload bytes and row numbers of each topic's dead letters, by the topic's hash.
     topics: HashMap<u64, (u64, BTreeSet<u64>)>,
+    /// The row numbers of the overflow of each full durable subscription, by the hash of its path.
+    overflow: HashMap<u64, BTreeSet<u64>>,
     hasher: RandomState,
     evicted: u64,
     last_eviction: Option<Instant>,
@@ -48,6 +51,8 @@ pub(crate) struct DeadLetterIndex {
 pub(crate) struct DeadLetterUsage {
     bytes: u64,
     topic: u64,
+    /// The hash of the durable subscription that gave the message up because it was full.
+    overflow_of: Option<u64>,
     /// Whether the payload is missing because it was too large or unreadable at the source. Such a
     /// dead letter cannot be replayed.
     lacks_payload: bool,
@@ -81,7 +86,11 @@ pub struct StoredDeadLetter {
 impl DeadLetterIndex {
     pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
         let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
+        let mut headers = message.headers.iter();
+        let subscription = headers.find(|(name, _)| name == SUBSCRIPTION_HEADER);
+        let overflowed = subscription.filter(|_| row.cause == DropCause::StoreFull.as_str());
         DeadLetterUsage {
+            overflow_of: overflowed.map(|(_, path)| self.hasher.hash_one(path)),
             lacks_payload: message.payload.is_empty()
                 && causes.iter().any(|cause| cause.as_str() == row.cause),
             bytes: message.payload.len() as u64,
@@ -96,11 +105,24 @@ impl DeadLetterIndex {
         let (bytes, numbers) = self.topics.entry(usage.topic).or_default();
         *bytes += usage.bytes;
         numbers.insert(number);
+        if let Some(subscription) = usage.overflow_of {
+            self.overflow
+                .entry(subscription)
+                .or_default()
+                .insert(number);
+        }
     }
 
     fn remove(&mut self, number: u64) -> Option<DeadLetterUsage> {
         let usage = self.rows.remove(&number)?;
         self.bytes -= usage.bytes;
+        if let Some(subscription) = usage.overflow_of
+            && let Some(numbers) = self.overflow.get_mut(&subscription)
+            && numbers.remove(&number)
+            && numbers.is_empty()
+        {
+            self.overflow.remove(&subscription);
+        }
         let (bytes, numbers) = self.topics.get_mut(&usage.topic)?;
         *bytes -= usage.bytes;
         numbers.remove(&number);
@@ -110,21 +132,40 @@ impl DeadLetterIndex {
         Some(usage)
     }
 
-    /// Evicts dead letters from the index until another one of `bytes` fits, and returns the
+    /// Evicts dead letters from the index until the `new` one fits, and returns the
     /// evicted entries. Returns `None` if the queue is full and the route's policy does not evict.
+    ///
+    /// The overflow of durable subscriptions goes first, and never displaces other dead letters.
+    /// Otherwise one absent subscriber would stop the route.
     fn evict_for(
         &mut self,
-        bytes: u64,
+        new: DeadLetterUsage,
         bounds: &DeadLetterBounds,
     ) -> Option<Vec<(u64, DeadLetterUsage)>> {
         let mut evicted = Vec::new();
         while let Some(&oldest) = self.rows.keys().next() {
             let too_many = self.rows.len() >= bounds.max_messages;
-            if !too_many && self.bytes + bytes <= bounds.max_bytes {
+            if !too_many && self.bytes + new.bytes <= bounds.max_bytes {
                 break;
             }
+            if bounds.evicts_overflow {
+                let largest = self.overflow.values().max_by_key(|numbers| numbers.len());
+                if let Some(&victim) = largest.and_then(BTreeSet::first) {
+                    evicted.push((victim, self.remove(victim)?));
+                    continue;
+                }
+                // This exceeds the bounds by one dead letter, which the next one evicts.
+                if new.overflow_of.is_some() {
+                    break;
+                }
+            }
             let victim = match bounds.on_full {
-                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => return None,
+                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => {
+                    for (number, usage) in evicted {
+                        self.insert(number, usage);
+                    }
+                    return None;
+                }
                 DeadLetterOverflow::DropOldest => oldest,
                 DeadLetterOverflow::EvictLargestTopic => {
                     let topics = self.topics.values();
@@ -206,7 +247,7 @@ impl DeadLetterQueue {
 
     /// Moves the dead letters of `other` to this queue, until it is full or the store fails.
     pub(crate) async fn adopt(&self, other: &Self, mut bounds: DeadLetterBounds) {
-        bounds.on_full = DeadLetterOverflow::Refuse;
+        (bounds.on_full, bounds.evicts_overflow) = (DeadLetterOverflow::Refuse, false);
         for number in other.numbers() {
             let Ok(Some(mut row)) = other.read(number).await else {
                 continue;
@@ -237,7 +278,7 @@ impl DeadLetterQueue {
         let (number, evicted) = {
             let mut index = self.index.lock();
             let (number, usage) = (index.next_number, index.usage(row));
-            let evicted = index.evict_for(usage.bytes, bounds);
+            let evicted = index.evict_for(usage, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
             (number, evicted)

@@ -55,7 +55,7 @@ async fn consume(url: String, tls: ClientTls, name: Option<String>, received: Nu
         let message = consumer.recv().await.unwrap();
         let number = u64::from_be_bytes(message.payload().try_into().unwrap());
         received.lock().unwrap().insert(number);
-        message.ack();
+        message.ack_pipelined();
     }
 }
 

@@ -48,7 +48,8 @@ async fn pull_route_delivers_pushed_transfers() {
     let headers = [
         ExtensionItem::Text("site"),
         ExtensionItem::Text("plant-7"),
-        // Reserved headers must be removed, so that a peer cannot impersonate another.
+        // Reserved headers must be removed, so that a peer cannot impersonate another. A principal
+        // is kept under another name, as that peer's claim.
         ExtensionItem::Text("weida-peer"),
         ExtensionItem::Text("sha256:0000"),
         ExtensionItem::Text("gateway.principal"),
@@ -69,7 +70,10 @@ async fn pull_route_delivers_pushed_transfers() {
     assert_eq!(envelope.content_type.as_deref(), Some("text/plain"));
     assert_eq!(
         envelope.headers.iter().collect::<Vec<_>>(),
-        [("site", "plant-7")]
+        [
+            ("site", "plant-7"),
+            ("gateway.forwarded-principal", "user:root")
+        ]
     );
     assert_eq!(envelope.peer.and_then(|peer| peer.key()), Some(peer.key()));
     let remaining_lifetime = envelope.expires_at.unwrap() - envelope.received_at;

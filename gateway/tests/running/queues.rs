@@ -5,12 +5,15 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::timeout;
 use weida::{
-    Acknowledgement, ClientTls, ConsumerOptions, Error, Identity, QueueConsumer, QueueMessage,
+    Acknowledgement, ClientTls, ConsumerOptions, Error, Identity, Message, QueueConsumer,
     QueueProducer, ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
 use weida_testkit::free_address;
 
 use crate::harness::{Gateway, MQTT, TIMEOUT, wait_until};
+
+#[path = "../../../weida/runtime/examples/receiver.rs"]
+mod receiver;
 
 const JOBS: &str = "[[route]]
 name = 'jobs'
@@ -106,6 +109,22 @@ impl Hub {
         wait_until(|| self.queue(0)[field] == value);
     }
 
+    fn key(&self) -> weida::Fingerprint {
+        self.url.split(['/', '@']).nth(2).unwrap().parse().unwrap()
+    }
+
+    /// Publishes `21.5` as the MQTT client `press-7`, and waits for the PUBACK.
+    fn publish_reading(&self) -> tokio::task::JoinHandle<()> {
+        let listener = self.gateway.get("listeners/mqtt");
+        let stream = std::net::TcpStream::connect(listener["address"].as_str().unwrap());
+        tokio::task::spawn_blocking(|| {
+            let mut client = crate::harness::MqttStream::new(stream.unwrap());
+            client.connect("press-7");
+            client.send(0x32, b"\0\x06v1.0/t\0\x01\x0021.5");
+            client.receive(0x40);
+        })
+    }
+
     fn restart(&mut self) {
         self.gateway.stop();
         self.gateway.start();
@@ -116,7 +135,7 @@ fn new_peer() -> ClientTls {
     ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap())
 }
 
-async fn expect(consumer: &QueueConsumer, payload: &str) -> QueueMessage {
+async fn expect(consumer: &QueueConsumer, payload: &str) -> Message {
     let message = timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap();
     assert_eq!(String::from_utf8_lossy(message.payload()), payload);
     message
@@ -138,7 +157,7 @@ async fn queue_confirms_refuses_when_full_and_survives_a_restart() {
     assert!(matches!(durable, Err(Error::Unsupported)));
 
     let consumer = hub.consumer("/jobs").await;
-    expect(&consumer, "1").await.ack();
+    expect(&consumer, "1").await.ack().await.unwrap();
     let unacknowledged = (expect(&consumer, &large).await, expect(&consumer, "").await);
     hub.wait_for("messages", 2);
     assert_eq!(hub.gateway.metric("queue_unacknowledged{"), 2.0);
@@ -146,8 +165,8 @@ async fn queue_confirms_refuses_when_full_and_survives_a_restart() {
     hub.restart();
     drop(unacknowledged);
     // The consumer subscribes and grants credit again by itself.
-    expect(&consumer, &large).await.ack();
-    expect(&consumer, "").await.ack();
+    expect(&consumer, &large).await.ack().await.unwrap();
+    expect(&consumer, "").await.ack().await.unwrap();
     hub.wait_for("messages", 0);
 }
 
@@ -161,8 +180,8 @@ async fn closed_consumer_returns_its_messages_to_the_others() {
     let held = expect(&first, "1").await;
     let second = hub.consumer("/jobs").await;
     first.close().await;
-    expect(&second, "2").await.ack();
-    held.ack();
+    expect(&second, "2").await.ack().await.unwrap();
+    held.ack().await.unwrap();
     hub.wait_for("messages", 0);
 }
 
@@ -179,7 +198,7 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
     expect(&consumer, "fails").await.requeue();
     drop(expect(&consumer, "fails").await);
     producer.send_with(meta, b"invalid").await.unwrap();
-    expect(&consumer, "invalid").await.reject();
+    expect(&consumer, "invalid").await.reject().await.unwrap();
     hub.wait_for("messages", 0);
     let dead = hub.gateway.stdout_of("routes dead list jobs");
     assert!(dead.contains("attempts_exhausted") && dead.contains("refused_by_destination"));
@@ -188,7 +207,7 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
     for _ in 0..2 {
         let message = timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap();
         assert_eq!(message.meta().topic.as_deref(), Some("a.b"));
-        message.ack();
+        message.ack().await.unwrap();
     }
 }
 
@@ -276,7 +295,7 @@ async fn each_key_resumes_its_own_subscription_after_a_restart() {
         hub.push("/in", payload).await;
     }
     let held = expect(&consumer, "1").await;
-    expect(&consumer, "2").await.ack();
+    expect(&consumer, "2").await.ack().await.unwrap();
     wait_until(|| hub.gateway.metric("queue_acknowledged_total{") == 1.0);
     consumer.close().await;
     let age = |hub: &Hub| hub.queue(0)["oldest_age_seconds"].as_f64().unwrap();
@@ -293,7 +312,7 @@ async fn each_key_resumes_its_own_subscription_after_a_restart() {
     for (tls, payloads) in [(&ann, &["1", "3"][..]), (&bob, &["1", "2", "3"])] {
         let consumer = subscribe(&hub, tls).await;
         for payload in payloads {
-            expect(&consumer, payload).await.ack();
+            expect(&consumer, payload).await.ack().await.unwrap();
         }
     }
     hub.wait_for("messages", 0);
@@ -338,7 +357,7 @@ async fn gateway_consumes_a_remote_queue_and_leaves_it_while_paused() {
     ));
     let (producer, consumer) = (hub.producer("/jobs").await, site.consumer("/local").await);
     producer.send(b"1").await.unwrap();
-    expect(&consumer, "1").await.ack();
+    expect(&consumer, "1").await.ack().await.unwrap();
     hub.wait_for("messages", 0);
 
     site.gateway.request("POST", "routes/down:pause");
@@ -380,7 +399,7 @@ async fn pushes_without_a_report_wait_while_the_queue_is_full() {
         while numbers.len() < COUNT as usize {
             let message = timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap();
             assert!(numbers.insert(message.payload().to_vec()));
-            message.ack();
+            message.ack_pipelined();
         }
     };
     tokio::join!(push(2000..COUNT), consume);
@@ -402,10 +421,139 @@ async fn full_store_refuses_producers_until_consumers_have_made_room() {
     assert_eq!(hub.queue(0)["messages"], confirmed);
     let consumer = hub.consumer("/jobs").await;
     for _ in 0..confirmed {
-        expect(&consumer, &payload).await.ack();
+        expect(&consumer, &payload).await.ack().await.unwrap();
     }
     let accepted =
         weida_testkit::eventually_some(|| async { producer.send(b"1").await.ok() }, TIMEOUT);
     assert_eq!(accepted.await, Some(Acknowledgement::Stored));
-    expect(&consumer, "1").await.ack();
+    expect(&consumer, "1").await.ack().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
+    let (identity, address) = (Identity::generate().unwrap(), free_address().to_string());
+    let pem = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&pem, identity.to_pem().unwrap()).unwrap();
+    let hub = Hub::run(&format!(
+        "{MQTT}[[route]]\nname = 'readings'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+        to = {{ weida = 'weida://{}@{address}/readings' }}\nadd_client_headers = true",
+        identity.fingerprint().unwrap()
+    ));
+    let ((lines, printed), key) = (std::sync::mpsc::channel(), hub.key().to_string());
+    let print = |line| lines.send(line).unwrap();
+    let receive = receiver::run(&address, pem.path().to_str().unwrap(), &key, print);
+    tokio::select! {
+        ended = Box::pin(receive) => panic!("{ended:?}"),
+        acknowledged = hub.publish_reading() => acknowledged.unwrap(),
+    }
+    assert_eq!(printed.try_recv().unwrap(), "v1.0/t from anonymous: 21.5");
+
+    let example = include_str!("../../../weida/runtime/examples/receiver.rs");
+    let code = &example[example.find("use ").unwrap()..example.find("#[cfg").unwrap()];
+    assert!(include_str!("../../../docs/rust-receiver.md").contains(code));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sender_survives_two_gateways_as_a_claim_of_those_who_passed_it_on() {
+    let mut hub = Hub::run(JOBS);
+    let site = Hub::run(&format!(
+        "{MQTT}[[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+        to = {{ weida = '{}/jobs' }}\nadd_client_headers = true",
+        hub.url
+    ));
+    site.publish_reading().await.unwrap();
+    // This producer pretends to relay what the site has stated.
+    let forged = TransferMeta {
+        producer: Some(site.key()),
+        ..TransferMeta::default()
+    };
+    let (key, name) = (weida::extension_keys::FORWARDED_PRINCIPAL, "user:root");
+    let forged = forged.with_extension(key, &name.into()).unwrap();
+    let forger = hub.producer("/jobs").await;
+    forger.send_with(forged, b"forged").await.unwrap();
+    hub.restart();
+
+    let consumer = hub.consumer("/jobs").await;
+    let message = expect(&consumer, "21.5").await;
+    let (meta, claim) = (message.meta(), message.meta().principal().unwrap());
+    assert_eq!(meta.original_topic(), Some("v1.0/t"));
+    assert_eq!(meta.client_id().unwrap().unverified(), "press-7");
+    assert_eq!(meta.header("gateway.principal"), None);
+    assert_eq!(claim.trusting(&[]), None);
+    assert_eq!(claim.trusting(&[site.key()]).unwrap().as_str(), "anonymous");
+    let producer = meta.producer().unwrap();
+    assert!(producer.trusting(&[]).unwrap().is(&site.key()));
+
+    let forged = expect(&consumer, "forged").await;
+    let claim = forged.meta().principal().unwrap();
+    assert_eq!(
+        (claim.relays().len(), claim.trusting(&[site.key()])),
+        (2, None)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resend_is_stored_once_across_restarts_but_a_dead_letter_is_replayed() {
+    let mut hub = Hub::run(JOBS);
+    let producer = hub.producer("/jobs").await;
+    let send = async |number: u64| {
+        let meta = TransferMeta::default().with_producer_sequence("till", number);
+        let (meta, payload) = (meta.unwrap(), number.to_string());
+        let sent = || async {
+            producer
+                .send_with(meta.clone(), payload.as_bytes())
+                .await
+                .ok()
+        };
+        weida_testkit::eventually_some(sent, TIMEOUT).await.unwrap();
+    };
+    for number in [1, 2, 1] {
+        send(number).await;
+    }
+    let consumer = hub.consumer("/jobs").await;
+    expect(&consumer, "1").await.reject().await.unwrap();
+    consumer.close().await;
+    hub.wait_for("messages", 1);
+    hub.restart();
+    for number in [1, 2] {
+        send(number).await;
+    }
+    assert_eq!(hub.queue(0)["messages"], 1);
+    hub.gateway.request("POST", "deadletters:replay?route=jobs");
+    hub.wait_for("messages", 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn absent_subscription_dead_letters_its_oldest_messages_and_gets_them_back_alone() {
+    let events = EVENTS.replace("'subscriptions'", "'subscriptions', max_messages = 2");
+    let hub = Hub::run(&format!("{events}dead_letter.max_messages = 2"));
+    let (absent, present) = (new_peer(), new_peer());
+    let subscribe = async |tls: &ClientTls| {
+        let consumer = hub.try_consumer(tls.clone(), "/events", Some("site"));
+        consumer.await.unwrap()
+    };
+    subscribe(&absent).await.close().await;
+    let present = subscribe(&present).await;
+    for payload in ["1", "2", "3", "4", "5"] {
+        hub.push("/in", payload).await;
+        expect(&present, payload).await.ack().await.unwrap();
+    }
+    hub.wait_for("messages", 2);
+    let alarms = || hub.gateway.get("status")["alarms"].to_string();
+    wait_until(|| alarms().contains("subscription_full"));
+    wait_until(|| alarms().contains("dead_letters_evicted"));
+
+    let returned = subscribe(&absent).await;
+    for (payload, missed) in [("4", 3), ("5", 0)] {
+        let message = expect(&returned, payload).await;
+        assert_eq!(message.meta().missed(), missed);
+        message.ack().await.unwrap();
+    }
+    hub.gateway
+        .request("POST", "deadletters:replay?route=events");
+    for payload in ["2", "3"] {
+        expect(&returned, payload).await.ack().await.unwrap();
+    }
+    hub.push("/in", "6").await;
+    expect(&present, "6").await;
 }

@@ -5,7 +5,7 @@ use std::hash::RandomState;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida::{IncomingMeta, TransferMeta, codes};
+use weida::{Fingerprint, IncomingMeta, TransferMeta, codes};
 use weida_core::topic::MAX_TOPIC_BYTES;
 
 /// The type of a queue's messages, and its wire format.
@@ -43,9 +43,20 @@ pub trait Codec: 'static {
         hasher: &RandomState,
     ) -> Option<Outgoing>;
 
-    /// Returns whether the message must be discarded instead of being delivered.
-    fn is_expired(_message: &Self::Message, _now: Instant) -> bool {
-        false
+    /// Returns when the message must be discarded instead of being delivered.
+    fn expires_at(_message: &Self::Message) -> Option<Instant> {
+        None
+    }
+
+    /// Returns the only subscription that gets the message, if it is a replayed
+    /// [dead letter](crate::QueueStore::dead_letter). No sender must be able to set this.
+    fn subscription(_message: &Self::Message) -> Option<u64> {
+        None
+    }
+
+    /// Returns the number by which a plain queue recognizes a resend of the message.
+    fn producer_sequence(_message: &Self::Message) -> Option<ProducerSequence> {
+        None
     }
 
     /// Returns whether the message has metadata that may exceed a consumer's header limit.
@@ -109,6 +120,28 @@ pub struct Sequence {
     pub number: u64,
 }
 
+/// The number that a producer gave a message. See [`TransferMeta::with_producer_sequence`].
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub struct ProducerSequence {
+    /// The key that the producer has proved.
+    pub key: Fingerprint,
+    /// The name that the producer chose.
+    pub name: String,
+    /// The number of the message.
+    pub number: u64,
+}
+
+impl ProducerSequence {
+    /// Reads the number of a transfer. Returns `None` if it has none, or its sender has no key.
+    #[must_use]
+    pub fn of(meta: &IncomingMeta) -> Option<Self> {
+        let key = meta.peer?.key()?;
+        let (name, number) = meta.producer_sequence()?;
+        let name = name.to_owned();
+        Some(Self { key, name, number })
+    }
+}
+
 /// An error while reading a transfer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ReadError {
@@ -143,6 +176,11 @@ pub struct Message {
     pub content_type: Option<String>,
     /// The payload.
     pub payload: Bytes,
+    /// The key that the message's sender has proved. Consumers get it as
+    /// [`IncomingMeta::producer()`].
+    pub producer: Option<Fingerprint>,
+    /// The number by which a resend is recognized.
+    pub sequence: Option<ProducerSequence>,
     /// When the message was received. It only affects the age in a queue's statistics.
     pub received_at: Instant,
 }
@@ -155,12 +193,14 @@ impl Message {
             topic: topic.into(),
             content_type: None,
             payload: payload.into(),
+            producer: None,
+            sequence: None,
             received_at: Instant::now(),
         }
     }
 }
 
-/// The codec that keeps the topic, content type and payload of a transfer.
+/// The codec that keeps the topic, content type, sender and payload of a transfer.
 #[derive(Clone, Copy, Debug)]
 pub struct RawCodec;
 
@@ -179,11 +219,17 @@ impl Codec for RawCodec {
         message.received_at
     }
 
+    fn producer_sequence(message: &Message) -> Option<ProducerSequence> {
+        message.sequence.clone()
+    }
+
     fn decode(meta: &IncomingMeta, now: Instant) -> Message {
         Message {
             topic: meta.topic.clone().unwrap_or_default(),
             content_type: meta.content_type.clone(),
             payload: Bytes::new(),
+            producer: meta.peer.and_then(|peer| peer.key()),
+            sequence: ProducerSequence::of(meta),
             received_at: now,
         }
     }
@@ -200,6 +246,7 @@ impl Codec for RawCodec {
             meta: TransferMeta {
                 topic: (!message.topic.is_empty()).then(|| message.topic.clone()),
                 content_type: message.content_type.clone(),
+                producer: message.producer,
                 ..TransferMeta::default()
             },
             prefix: None,

@@ -21,6 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::{info, warn};
 use weida::{
     Acceptor, Consumer, ConsumerId, CreditGrant, ErrorCode, Incoming, IncomingRequest, codes,
 };
@@ -31,7 +32,7 @@ use self::producers::Producers;
 pub use self::registration::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use crate::codec::Codec;
 use crate::queue::Queue;
-use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
+use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, Takeover, subscription_path};
 use crate::transfer::{FairQueue, SenderKey};
 
 /// Maximum number of events that are handled before the reads and confirmations get a turn.
@@ -49,9 +50,42 @@ const STOP_GRACE: Duration = Duration::from_millis(100);
 /// One SUBSCRIBE of a peer.
 struct Subscriber {
     consumer: Consumer,
-    limit: u64,
+    /// The grant with the highest limit.
+    credit: Option<CreditGrant>,
     /// `None` while the peer may not consume. It is not told, and gets no messages.
     key: Option<ConsumerKey>,
+}
+
+impl Subscriber {
+    /// Passes the credit to the queue. The first grant also tells it who the consumer is.
+    fn apply_credit<C: Codec>(&self, queue: &Queue<C>) {
+        let Some((key, credit)) = self.key.zip(self.credit.as_ref()) else {
+            return;
+        };
+        // A subscription has one consumer, and so has a gateway's key at a queue.
+        let is_exclusive = queue.has_subscriptions || self.consumer.has_capability();
+        let instance = credit.instance.as_deref().filter(|_| !is_exclusive);
+        let peer = self.consumer.peer().and_then(|peer| peer.key());
+        let peer = peer.filter(|_| is_exclusive || instance.is_some());
+        let takeover = queue.update(|state, _| {
+            let takeover =
+                peer.and_then(|peer| state.identify(key, (peer, instance), credit.is_standby));
+            state.grant(key, credit.limit);
+            takeover
+        });
+        let (path, consumed) = (&*queue.path, self.consumer.path());
+        match takeover.zip(peer) {
+            Some((Takeover::Replaced, peer)) => info!(
+                code = "QUE008", path, consumed, %peer, ?instance,
+                "a consumer replaced an earlier connection with the same key and name"
+            ),
+            Some((Takeover::Standby, peer)) => warn!(
+                code = "QUE009", path, consumed, %peer, ?instance,
+                "two running consumers share a key and name; the earlier one is on standby"
+            ),
+            None => {}
+        }
+    }
 }
 
 struct Endpoint<C: Codec, H> {
@@ -62,7 +96,7 @@ struct Endpoint<C: Codec, H> {
     /// The paths with consumers. Dropping the guard ends the events of a path.
     paths: BTreeMap<GroupId, (Arc<Acceptor>, DropGuard)>,
     subscribers: HashMap<(GroupId, ConsumerId), Vec<Subscriber>>,
-    early_grants: HashMap<(GroupId, ConsumerId, String), (u64, Instant)>,
+    early_grants: HashMap<(GroupId, ConsumerId, String), (CreditGrant, Instant)>,
     consumers: JoinSet<ConsumerKey>,
     /// The consumer of each task. One that has unsubscribed stays while it holds messages.
     attached: HashMap<ConsumerKey, Consumer>,
@@ -241,7 +275,8 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
 
     fn start_registrations(&mut self) {
         while let Some((permit, request)) = self.unanswered.pop() {
-            let served = registration::serve(Arc::clone(&self.queue), request);
+            let connection = self.hasher.hash_one(ConsumerId::from(request.connection()));
+            let served = registration::serve(Arc::clone(&self.queue), request, connection);
             self.registrations
                 .push(served.map(|()| drop(permit)).boxed());
         }
@@ -263,7 +298,7 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             .authorize_consumer(peer.as_ref(), &self.queue.path, filter);
         let mut subscriber = Subscriber {
             consumer,
-            limit: early.map_or(0, |(limit, _)| limit),
+            credit: early.map(|(credit, _)| credit),
             key: None,
         };
         if is_allowed {
@@ -285,23 +320,22 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             connection: self.hasher.hash_one(consumer.id()),
             // The filter of a durable subscription is the one that it was registered with.
             filter: if is_shared { consumer.filter() } else { "" }.to_owned(),
-            exclusive: peer.filter(|_| !is_shared || consumer.has_capability()),
             wake: Arc::clone(&wake),
         };
         subscriber.key = self.queue.update(|state, now| {
             if !is_shared && state.owner(group) != peer {
                 return None;
             }
-            let key = state.attach(attachment, now)?;
-            state.grant(key, subscriber.limit);
-            Some(key)
+            state.attach(attachment, now)
         });
+        subscriber.apply_credit(&self.queue);
         if let Some(key) = subscriber.key {
             self.attached.insert(key, consumer.clone());
             let task = ConsumerTask {
                 queue: Arc::clone(&self.queue),
                 consumer,
                 key,
+                group,
                 wake,
             };
             self.consumers.spawn(task.run().map(move |()| key));
@@ -315,19 +349,20 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             .into_iter()
             .flatten();
         if let Some(subscriber) = known.find(|known| known.consumer.filter() == grant.filter) {
-            subscriber.limit = subscriber.limit.max(grant.limit);
-            if let Some(key) = subscriber.key {
-                self.queue.update(|state, _| state.grant(key, grant.limit));
+            if (subscriber.credit.as_ref()).is_none_or(|old| old.limit <= grant.limit) {
+                subscriber.credit = Some(grant);
             }
-            return;
+            return subscriber.apply_credit(&self.queue);
         }
         // The SUBSCRIBE is still on its way, or it arrived before the path was bound.
         let acceptor = self.paths.get(&group).map(|(acceptor, _)| acceptor);
         let consumer = acceptor.and_then(|acceptor| acceptor.consumer(grant.id, &grant.filter));
         if consumer.is_some() || self.early_grants.len() < MAX_EARLY_GRANTS {
-            let early = self.early_grants.entry((group, grant.id, grant.filter));
-            let (limit, _) = early.or_insert_with(|| (0, Instant::now()));
-            *limit = grant.limit.max(*limit);
+            let early = self
+                .early_grants
+                .entry((group, grant.id, grant.filter.clone()));
+            let (credit, _) = early.or_insert_with(|| (grant.clone(), Instant::now()));
+            credit.limit = grant.limit.max(credit.limit);
         }
         if let Some(consumer) = consumer {
             self.subscribe(group, consumer);

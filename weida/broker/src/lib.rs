@@ -26,14 +26,16 @@ mod state;
 mod store;
 pub mod transfer;
 
-pub use self::codec::{Codec, Message, Outgoing, RawCodec, ReadError, RefusalAction, Sequence};
+pub use self::codec::{
+    Codec, Message, Outgoing, ProducerSequence, RawCodec, ReadError, RefusalAction, Sequence,
+};
 pub use self::endpoint::{
     Host, Inlet, InletResult, MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name,
 };
 pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind};
 pub use self::state::{OfferError, QueueLimits, QueueStats, SubscriptionInfo};
 pub use self::store::{
-    DeadLetterCause, IndexEntry, MemoryStore, QueueStore, StoreError, StoreFuture,
+    DeadLetterCause, IndexEntry, MemoryStore, ProducerRecord, QueueStore, StoreError, StoreFuture,
     SubscriptionRecord,
 };
 

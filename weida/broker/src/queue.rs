@@ -48,6 +48,8 @@ pub struct Queue<C: Codec = RawCodec> {
     has_appends: Notify,
     /// Signals rows to remove or subscriptions to save.
     has_changes: Notify,
+    /// Signals that a subscription may exceed its limits.
+    has_overflow: Notify,
     /// Signals that a message that was refused may be accepted now.
     room: watch::Sender<()>,
     /// Signals that a subscription was added or removed.
@@ -92,6 +94,7 @@ impl<C: Codec> Queue<C> {
             next_commit: Mutex::new(watch::Sender::new(None)),
             has_appends: Notify::new(),
             has_changes: Notify::new(),
+            has_overflow: Notify::new(),
             room: watch::Sender::default(),
             subscriptions: watch::Sender::default(),
             loaded: CancellationToken::new(),
@@ -182,6 +185,9 @@ impl<C: Codec> Queue<C> {
         let result = change(&mut state, Instant::now());
         if state.has_changes() {
             self.has_changes.notify_one();
+        }
+        if state.take_has_overflow() {
+            self.has_overflow.notify_one();
         }
         if state.take_has_room() {
             self.room.send_replace(());

@@ -11,6 +11,8 @@
 mod dispatch;
 mod group;
 mod log;
+mod overflow;
+mod producers;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -24,12 +26,15 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::dispatch::ConsumerState;
-pub(crate) use self::dispatch::{Attachment, ConsumerKey, Verdict, Work};
+pub(crate) use self::dispatch::{Attachment, ConsumerKey, Notice, Takeover, Verdict, Work};
 use self::group::Group;
 use self::log::Log;
+pub(crate) use self::overflow::Overflow;
+use self::producers::ProducerTable;
 pub use self::subscriptions::SubscriptionInfo;
 pub(crate) use self::subscriptions::{Changes, subscription_path};
 use crate::codec::Codec;
+use crate::store::{IndexEntry, ProducerRecord};
 
 /// Identifies a group within its queue.
 pub(crate) type GroupId = u64;
@@ -38,11 +43,6 @@ pub(crate) const SHARED_GROUP: GroupId = 0;
 /// The subscription that holds the messages of those whose records were lost. It has no filter and
 /// no consumer, and expires like any other.
 const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
-
-/// How long a full subscription may settle nothing and still make the others wait.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// Maximum number of messages in all subscriptions of a path, unless `max_messages` is higher.
-const MAX_ROWS: u64 = 1_000_000;
 
 /// The limits and retry settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
@@ -65,6 +65,9 @@ pub struct QueueLimits {
     /// The first and the longest pause of a consumer that requeues. Defaults to 100 ms and 30 s.
     #[default((Duration::from_millis(100), Duration::from_secs(30)))]
     pub backoff: (Duration, Duration),
+    /// Whether a full subscription drops its oldest messages at once if another one has room. By
+    /// default its senders wait, and after 60 s without progress those messages are dead-lettered.
+    pub drop_oldest: bool,
 }
 
 /// The reason why a queue did not accept a message.
@@ -95,7 +98,7 @@ pub struct QueueStats {
     pub consumers: u64,
     /// The time since the oldest message was received.
     pub oldest_age: Option<Duration>,
-    /// Messages lost because a subscription was full or expired, or because they were damaged.
+    /// Messages lost to `drop_oldest`, to the expiry of a subscription, or to damage.
     pub dropped: u64,
 }
 
@@ -111,9 +114,12 @@ pub(crate) struct QueueState<C: Codec> {
     unsaved: BTreeSet<GroupId>,
     /// Registrations that wait for `unsaved` to be synced.
     save_waiters: Vec<oneshot::Sender<()>>,
-    /// Full subscriptions that got a message while none of theirs could be dropped. They are
-    /// trimmed when that message is committed.
+    /// Full subscriptions that got a message, and must give up their oldest ones.
     overfull: BTreeSet<GroupId>,
+    has_overflow: bool,
+    producers: ProducerTable,
+    /// The messages below this sequence number may have been delivered before the last start.
+    restored_end: u64,
     /// Whether the restoring has found that a subscription is missing.
     has_lost_subscription: bool,
     is_store_failing: bool,
@@ -128,7 +134,7 @@ pub(crate) struct QueueState<C: Codec> {
 
 impl<C: Codec> QueueState<C> {
     pub(crate) fn new(limits: QueueLimits, has_subscriptions: bool, now: Instant) -> Self {
-        let shared = (!has_subscriptions).then(|| (SHARED_GROUP, Group::shared(now)));
+        let shared = (!has_subscriptions).then(|| (SHARED_GROUP, Group::new(SHARED_GROUP, now)));
         Self {
             limits,
             log: Log::default(),
@@ -139,6 +145,9 @@ impl<C: Codec> QueueState<C> {
             unsaved: BTreeSet::new(),
             save_waiters: Vec::new(),
             overfull: BTreeSet::new(),
+            has_overflow: false,
+            producers: ProducerTable::default(),
+            restored_end: 0,
             has_lost_subscription: false,
             is_store_failing: false,
             has_refused: false,
@@ -155,26 +164,39 @@ impl<C: Codec> QueueState<C> {
 
     /// Adds a stored message to the groups that still hold it. Call this in order, after the
     /// subscriptions are restored.
-    pub(crate) fn restore(&mut self, seq: u64, topic: &str, size: u32, received_at: Instant) {
-        let mut holders = 0;
+    pub(crate) fn restore(&mut self, entry: IndexEntry) {
+        let (seq, mut row) = (entry.seq, self.log.stored_row(&entry));
         for group in self.groups.values_mut() {
-            if group.ready.contains(&seq) || seq >= group.cursor && group.matches(seq, topic) {
-                group.add(size);
-                holders += 1;
+            if group.is_waiting(seq, &row) {
+                group.add(row.size);
+                row.holders += 1;
             }
         }
         // The missing subscription may also have held the later messages that others hold.
-        self.has_lost_subscription |= holders == 0;
+        self.has_lost_subscription |= row.holders == 0;
         if self.has_lost_subscription {
             let group = self.groups.entry(UNCLAIMED_GROUP);
-            let group = group.or_insert_with(|| Group::unclaimed(received_at));
+            let group = group.or_insert_with(|| Group::unclaimed(entry.received_at));
             if group.ready.insert(seq) {
-                group.add(size);
-                holders += 1;
+                group.add(row.size);
+                row.holders += 1;
                 self.unsaved.insert(UNCLAIMED_GROUP);
             }
         }
-        self.log.restore(seq, topic, size, holders, received_at);
+        self.log.restore(seq, row);
+        // A crash may have come between the writes of the message and of its producer's record.
+        if let Some(sequence) = entry.producer_sequence.filter(|_| self.is_plain()) {
+            self.producers.record(sequence);
+        }
+    }
+
+    /// Adds a stored producer. Call this before the messages are restored.
+    pub(crate) fn restore_producer(&mut self, id: u64, record: ProducerRecord) {
+        self.producers.restore(id, record);
+    }
+
+    fn is_plain(&self) -> bool {
+        self.groups.contains_key(&SHARED_GROUP)
     }
 
     /// Records that a stored subscription is unreadable, so that all messages are kept for it.
@@ -184,6 +206,7 @@ impl<C: Codec> QueueState<C> {
 
     /// Ends the restoring, and returns the number of messages that are kept for lost subscriptions.
     pub(crate) fn restored(&mut self) -> u64 {
+        self.restored_end = self.log.next_seq;
         for group in self.groups.values_mut() {
             group.ready.retain(|seq| self.log.row(*seq).is_some());
         }
@@ -191,79 +214,46 @@ impl<C: Codec> QueueState<C> {
         unclaimed.map_or(0, |group| group.messages)
     }
 
-    /// Adds a message to all groups that match it, or to none.
-    ///
-    /// A full group makes the sender wait. But if its consumer is absent or stalled and another
-    /// group has room, it loses its oldest message instead, so that it does not stop the others.
+    /// Adds a message to all groups that match it, or to none. A resend succeeds without being
+    /// added. Either way, the next commit covers the message.
     pub(crate) fn offer(
         &mut self,
         message: Arc<C::Message>,
         may_exceed: bool,
         now: Instant,
     ) -> Result<(), OfferError> {
-        let topic = C::topic(&message);
-        let seq = self.log.next_seq;
+        if self.is_store_failing && !may_exceed {
+            self.has_refused = true;
+            return Err(OfferError::StoreFull);
+        }
+        let sequence = C::producer_sequence(&message).filter(|_| self.is_plain());
+        if (sequence.as_ref()).is_some_and(|sequence| self.producers.contains(sequence)) {
+            return Ok(());
+        }
+        let (seq, mut row) = (self.log.next_seq, self.log.new_row(&message));
         let mut matching = std::mem::take(&mut self.matching);
         let groups = self.groups.iter();
-        matching.extend(groups.filter_map(|(id, group)| group.matches(seq, &topic).then_some(*id)));
+        matching.extend(groups.filter_map(|(id, group)| group.matches(seq, &row).then_some(*id)));
         let result = match may_exceed {
             true => Ok(()),
-            false => self.make_room(&matching, now),
+            false => self.make_room(&matching, &row, now),
         };
         if result.is_ok() {
-            let size = C::size(&message);
             for id in &matching {
                 if let Some(group) = self.groups.get_mut(id) {
-                    group.push(seq, size, now);
+                    group.push(seq, row.size, now);
                 }
             }
-            let holders = matching.len() as u32;
-            self.log.push(&topic, holders, Arc::clone(&message));
+            row.holders = matching.len() as u32;
+            self.log.push(row, message);
+            if let Some(sequence) = sequence {
+                self.producers.offer(sequence, seq);
+            }
         }
         self.has_refused |= result.is_err();
         matching.clear();
         self.matching = matching;
         result
-    }
-
-    fn make_room(&mut self, matching: &[GroupId], now: Instant) -> Result<(), OfferError> {
-        let limits = self.limits;
-        if self.is_store_failing {
-            return Err(OfferError::StoreFull);
-        }
-        if matching.is_empty() {
-            return Err(OfferError::NoSubscription);
-        }
-        let groups = matching.iter().filter_map(|id| self.groups.get(id));
-        let mut full = groups.filter(|group| group.is_full(&limits));
-        if self.log.len() >= limits.max_messages.max(MAX_ROWS)
-            || full.clone().count() == matching.len()
-            || full.any(|group| now < group.active_at + STALLED_AFTER && group.has_consumers())
-        {
-            return Err(OfferError::Full);
-        }
-        for &id in matching {
-            if !self.drop_while(id, |group| group.is_full(&limits)) {
-                self.overfull.insert(id);
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops a group's oldest waiting messages while `is_over` holds. Returns `false` if it still
-    /// holds, because the remaining messages are uncommitted or with a consumer.
-    fn drop_while(&mut self, id: GroupId, is_over: impl Fn(&Group) -> bool) -> bool {
-        while let Some(group) = self.groups.get_mut(&id)
-            && is_over(group)
-        {
-            let Some(seq) = group.take_oldest(&self.log) else {
-                return false;
-            };
-            group.dropped += 1;
-            self.dropped += 1;
-            self.remove(id, seq);
-        }
-        true
     }
 
     /// Returns whether a plain queue refuses messages now. If so, it signals when it has room.
@@ -283,16 +273,12 @@ impl<C: Codec> QueueState<C> {
     /// Records that all messages below `end` are synced, and delivers them.
     pub(crate) fn commit(&mut self, end: u64) {
         self.log.committed = end;
-        let limits = self.limits;
-        let is_over =
-            |group: &Group| group.messages > limits.max_messages || group.bytes > limits.max_bytes;
-        for id in std::mem::take(&mut self.overfull) {
-            if !self.drop_while(id, is_over) && end < self.log.next_seq {
-                self.overfull.insert(id);
-            }
-        }
+        self.producers.commit(end);
+        self.has_overflow |= !self.overfull.is_empty();
         let groups = self.groups.iter();
         let waiting = groups.filter(|(_, group)| group.has_consumers() && group.messages > 0);
+        // A stalled consumer could take so many that its subscription has none left to give up.
+        let waiting = waiting.filter(|(id, _)| !self.overfull.contains(id));
         for id in Vec::from_iter(waiting.map(|(id, _)| *id)) {
             self.dispatch(id);
         }
@@ -304,11 +290,12 @@ impl<C: Codec> QueueState<C> {
         self.is_store_failing = true;
         self.has_refused = true;
         self.log.pending.clear();
+        self.producers.roll_back();
         let uncommitted = self.log.range(self.log.committed..self.log.next_seq);
         let mut copies = Vec::new();
         for (seq, row) in uncommitted {
             let groups = self.groups.iter();
-            let holders = groups.filter(|(_, group)| group.matches(*seq, &row.topic));
+            let holders = groups.filter(|(_, group)| group.matches(*seq, row));
             copies.extend(holders.map(|(id, _)| (*id, *seq)));
         }
         for (id, seq) in copies {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 pub use self::memory::MemoryStore;
+use crate::codec::ProducerSequence;
 
 /// A failure of a [`QueueStore`].
 pub type StoreError = Box<dyn Error + Send + Sync>;
@@ -17,8 +18,8 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 /// The result of a [`QueueStore`] call.
 pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
-/// The storage of one queue: its messages by sequence number, its durable subscriptions by ID, and
-/// its dead letters. Only one queue may run on a store at a time.
+/// The storage of one queue: its messages by sequence number, its dead letters, and by ID either
+/// its durable subscriptions or its numbering producers. Only one queue may run on it at a time.
 ///
 /// Several calls of [`read`](Self::read) and [`dead_letter`](Self::dead_letter) may run at once,
 /// and at most one of each other method.
@@ -54,9 +55,25 @@ pub trait QueueStore<M>: Send + Sync + 'static {
         sync: bool,
     ) -> StoreFuture<'a, ()>;
 
-    /// Keeps or discards a message that cannot be delivered. After an error, the message stays in
-    /// the queue and is delivered again.
-    fn dead_letter(&self, message: Arc<M>, cause: DeadLetterCause) -> StoreFuture<'_, ()>;
+    /// Reads the producers of a plain queue with their IDs, and omits damaged ones. After an error,
+    /// the queue calls this again.
+    fn producers(&self) -> StoreFuture<'_, Vec<(u64, ProducerRecord)>>;
+
+    /// Writes producers, and deletes those that are `None`. This needs no sync, but a later
+    /// [`remove`](Self::remove) should not become durable before it.
+    fn save_producers<'a>(
+        &'a self,
+        changes: &'a [(u64, Option<ProducerRecord>)],
+    ) -> StoreFuture<'a, ()>;
+
+    /// Keeps or discards messages that cannot be delivered, in order. `subscription` is the ID of
+    /// the durable subscription that gave them up, if any. After an error, they stay in the queue.
+    fn dead_letter(
+        &self,
+        messages: Vec<Arc<M>>,
+        cause: DeadLetterCause,
+        subscription: Option<u64>,
+    ) -> StoreFuture<'_, ()>;
 
     /// Reports the size of the queue's messages, so that the store can enforce a quota.
     fn set_stored_bytes(&self, _bytes: u64) {}
@@ -73,6 +90,24 @@ pub struct IndexEntry {
     pub size: u32,
     /// When the message was received. It only affects the age in the queue's statistics.
     pub received_at: Instant,
+    /// The result of [`Codec::expires_at`](crate::Codec::expires_at).
+    pub expires_at: Option<Instant>,
+    /// The result of [`Codec::subscription`](crate::Codec::subscription).
+    pub subscription: Option<u64>,
+    /// The result of [`Codec::producer_sequence`](crate::Codec::producer_sequence).
+    pub producer_sequence: Option<ProducerSequence>,
+}
+
+/// The sequence numbers that a queue has stored for one producer.
+// The gateway's stored format depends on the names and the types of these fields.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct ProducerRecord {
+    /// The fingerprint of the producer's key.
+    pub key: String,
+    /// The name that the producer chose.
+    pub name: String,
+    /// The first and last number of each run of consecutive numbers, in ascending order.
+    pub ranges: Vec<(u64, u64)>,
 }
 
 /// A stored durable subscription.
@@ -91,6 +126,9 @@ pub struct SubscriptionRecord {
     pub unsettled: Vec<u64>,
     /// How long it has been without a consumer while the queue was running.
     pub absent_millis: u64,
+    /// The number of missed messages that its consumer has not been told of.
+    #[serde(default)]
+    pub missed: u64,
 }
 
 /// The reason why a message is dead-lettered.
@@ -108,4 +146,7 @@ pub enum DeadLetterCause {
     /// This many connections were lost with the message in flight.
     #[error("{0} connections of consumers ended with this message in flight")]
     ConnectionsLost(u32),
+    /// The message was the oldest of a full subscription without an active consumer.
+    #[error("the subscription is full, and its consumer is absent or stalled")]
+    SubscriptionFull,
 }

@@ -2,14 +2,16 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida::{
-    Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, QueueConsumer,
-    QueueMessage, Runtime, RuntimeConfig, ServerTls, Trust, codes,
+    Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, PeerEvent, QueueConsumer,
+    Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
 };
 use weida_broker::{
     DeadLetterCause, MemoryStore, Message, OfferError, Queue, QueueKind, QueueLimits,
@@ -79,7 +81,7 @@ impl Client {
     }
 }
 
-async fn receive(consumer: &QueueConsumer, payload: &str) -> QueueMessage {
+async fn receive(consumer: &QueueConsumer, payload: &str) -> weida::Message {
     let message = consumer.recv().await.unwrap();
     assert_eq!(message.payload(), payload.as_bytes());
     message
@@ -98,8 +100,12 @@ async fn only_unacknowledged_messages_survive_a_restart() {
         queue.enqueue(Message::new("a.b", "local")).await.unwrap();
 
         let consumer = client.consume(url, None).await;
-        receive(&consumer, "acknowledged").await.ack();
-        receive(&consumer, "rejected").await.reject();
+        receive(&consumer, "acknowledged")
+            .await
+            .ack()
+            .await
+            .unwrap();
+        receive(&consumer, "rejected").await.reject().await.unwrap();
         let _held = receive(&consumer, "held").await;
         assert!(eventually(|| queue.stats().messages == 2, TIMEOUT).await);
     })
@@ -114,7 +120,7 @@ async fn only_unacknowledged_messages_survive_a_restart() {
         for (payload, topic) in [("held", None), ("local", Some("a.b")), ("later", None)] {
             let message = receive(&consumer, payload).await;
             assert_eq!(message.meta().topic.as_deref(), topic);
-            message.ack();
+            message.ack().await.unwrap();
         }
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
@@ -130,7 +136,7 @@ async fn durable_subscription_collects_messages_across_a_restart() {
         let consumer = client.consume(url, Some("audit")).await;
         assert!(eventually(|| queue.stats().consumers == 1, TIMEOUT).await);
         queue.enqueue(Message::new("a", "first")).await.unwrap();
-        receive(&consumer, "first").await.ack();
+        receive(&consumer, "first").await.ack().await.unwrap();
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
     .await;
@@ -139,7 +145,201 @@ async fn durable_subscription_collects_messages_across_a_restart() {
         queue.enqueue(Message::new("a", "second")).await.unwrap();
         assert_eq!(queue.subscriptions()[0].name, "audit");
         let consumer = client.consume(url, Some("audit")).await;
-        receive(&consumer, "second").await.ack();
+        receive(&consumer, "second").await.ack().await.unwrap();
+    })
+    .await;
+}
+
+/// Runs `work` in a runtime of its own, and then stops that without closing its connections, as a
+/// return from `main` does.
+async fn run_process(tls: &ClientTls, work: impl AsyncFnOnce(&Client) + Send + 'static) {
+    let tls = tls.clone();
+    let process = tokio::task::spawn_blocking(move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap().block_on(async {
+            let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+            work(&Client { runtime, tls }).await;
+        });
+    });
+    process.await.unwrap();
+}
+
+#[tokio::test]
+async fn worker_that_exits_after_each_job_does_every_job_once() {
+    let tls = Client::new().tls;
+    with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
+        for job in 0..6 {
+            queue
+                .enqueue(Message::new("", job.to_string()))
+                .await
+                .unwrap();
+        }
+        for job in 0..6 {
+            let url = url.to_owned();
+            run_process(&tls, async move |client| {
+                let options = ConsumerOptions {
+                    // Only Linux has a default that survives a restart.
+                    instance: (!cfg!(target_os = "linux")).then(|| "worker".to_owned()),
+                    ..ConsumerOptions::default()
+                };
+                let consumer = client.runtime.queue_consumer(client.tls.clone(), options);
+                consumer.connect(&url).await.unwrap();
+                let message = receive(&consumer, &job.to_string()).await;
+                assert_eq!(message.meta().is_redelivery(), job > 0);
+                message.ack().await.unwrap();
+            })
+            .await;
+        }
+        assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn workers_with_one_key_share_a_queue() {
+    let (first, mut second) = (Client::new(), Client::new());
+    second.tls = first.tls.clone();
+    with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
+        queue.enqueue(Message::new("", "held")).await.unwrap();
+        let one = first.consume(url, None).await;
+        let held = receive(&one, "held").await;
+        let two = second.consume(url, None).await;
+        one.close().await;
+        queue.enqueue(Message::new("", "next")).await.unwrap();
+        receive(&two, "next").await.ack_pipelined();
+        held.ack().await.unwrap();
+        two.close().await;
+        assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn replaced_consumer_waits_as_a_standby_and_can_delete_its_subscription() {
+    let (first, mut second) = (Client::new(), Client::new());
+    second.tls = first.tls.clone();
+    with_queue(
+        QueueKind::Subscriptions,
+        &Arc::default(),
+        async |queue, url| {
+            let old = first.consume(url, Some("audit")).await;
+            queue.enqueue(Message::new("", "1")).await.unwrap();
+            let _held = receive(&old, "1").await;
+            let mut events = old.events();
+            let new = second.consume(url, Some("audit")).await;
+            while !matches!(events.recv().await.unwrap(), PeerEvent::Lost { .. }) {}
+            let taken = receive(&new, "1").await;
+            assert!(eventually(|| queue.stats().consumers == 2, TIMEOUT).await);
+            taken.ack().await.unwrap();
+            for payload in ["2", "3", "4"] {
+                queue.enqueue(Message::new("", payload)).await.unwrap();
+                let message = receive(&new, payload).await;
+                assert!(!message.meta().is_redelivery());
+                message.ack().await.unwrap();
+            }
+            new.close().await;
+            queue.enqueue(Message::new("", "5")).await.unwrap();
+            let _held = receive(&old, "5").await;
+            old.delete_subscription().await.unwrap();
+            assert_eq!((queue.subscription_count(), queue.stats().messages), (0, 0));
+        },
+    )
+    .await;
+}
+
+/// Forwards the datagrams of one client, and drops every 20th of the server's.
+async fn lossy_relay(socket: UdpSocket, server: SocketAddr) {
+    let (mut buffer, mut client, mut count) = (vec![0; 1 << 16], server, 0);
+    loop {
+        let (len, from) = socket.recv_from(&mut buffer).await.unwrap();
+        if from != server {
+            client = from;
+            socket.send_to(&buffer[..len], server).await.unwrap();
+            continue;
+        }
+        count += 1;
+        if count % 20 != 0 {
+            socket.send_to(&buffer[..len], client).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
+    let client = Client::new();
+    with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
+        let payloads = Vec::from_iter((0..600).map(|number| format!("{number:300}")));
+        for payload in payloads.clone() {
+            queue.enqueue(Message::new("t", payload)).await.unwrap();
+        }
+        let server = url.split(['@', '/']).nth(3).unwrap();
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let url = url.replace(server, &socket.local_addr().unwrap().to_string());
+        let consume = async {
+            let consumer = client.consume(&url, None).await;
+            for payload in &payloads {
+                receive(&consumer, payload).await.ack_pipelined();
+            }
+            consumer.close().await;
+        };
+        tokio::select! {
+            () = lossy_relay(socket, server.parse().unwrap()) => {}
+            () = Box::pin(consume) => {}
+        }
+        assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn resend_is_recognized_after_its_original_was_consumed_and_after_a_restart() {
+    let (store, client) = (Arc::default(), Client::new());
+    let key = client.tls.identity.as_ref().unwrap().fingerprint().unwrap();
+    for stored in [1, 2] {
+        with_queue(QueueKind::Shared, &store, async |queue, url| {
+            let producer = client.runtime.queue_producer(client.tls.clone());
+            producer.connect(url).await.unwrap();
+            for number in [1, stored, stored] {
+                let meta = TransferMeta::default().with_producer_sequence("till", number);
+                let payload = number.to_string();
+                producer
+                    .send_with(meta.unwrap(), payload.as_bytes())
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(queue.stats().messages, 1);
+            let worker = Client::new();
+            let consumer = worker.consume(url, None).await;
+            let message = receive(&consumer, &stored.to_string()).await;
+            let producer = message.meta().producer().unwrap();
+            assert!(producer.trusting(&[]).unwrap().is(&key));
+            message.ack().await.unwrap();
+            assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn blocking_clients_produce_and_consume() {
+    with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
+        let (url, tls) = (url.to_owned(), Client::new().tls);
+        let program = std::thread::spawn(move || {
+            let runtime = weida::blocking::Runtime::new(RuntimeConfig::default())?;
+            let producer = runtime.queue_producer(tls.clone());
+            producer.connect(&url)?;
+            producer.send(b"job")?;
+            let consumer = runtime.queue_consumer(tls, ConsumerOptions::default());
+            consumer.connect(&url)?;
+            consumer.recv()?.requeue();
+            let message = consumer.recv()?;
+            assert!(message.payload() == b"job" && message.meta().is_redelivery());
+            message.ack()?;
+            consumer.close()
+        });
+        assert!(eventually(|| program.is_finished(), TIMEOUT).await);
+        program.join().unwrap().unwrap();
+        assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
     .await;
 }

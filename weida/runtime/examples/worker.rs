@@ -32,13 +32,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let job = jobs.recv().await?;
         let Ok(number) = String::from_utf8_lossy(job.payload()).trim().parse::<u32>() else {
             // No worker could process this job, so the queue dead-letters it.
-            job.reject();
+            drop(job.reject().await);
             continue;
         };
         // Acknowledge only when the work is done. If this process dies first, another worker gets
         // the job, so the work must be safe to repeat.
         match writeln!(std::io::stdout(), "{}", u64::from(number).pow(2)) {
-            Ok(()) => job.ack(),
+            // `ack` fails only if the connection was lost. The queue then delivers the job again.
+            Ok(()) => drop(job.ack().await),
             Err(_) => job.requeue(),
         }
     }

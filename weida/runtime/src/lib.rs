@@ -118,12 +118,13 @@ pub use cursor_set::CursorSet;
 pub use dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
 pub use drain::Drained;
 pub use endpoint::{
-    Acker, ConsumerOptions, QueueConsumer, QueueMessage, QueueProducer, SUBSCRIPTION_CONTENT_TYPE,
-};
-pub use endpoint::{
     Bus, BusDrops, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Publisher, Pull,
     Puller, Push, Pusher, Radio, Rep, Replier, Req, Requester, Respond, Respondent, Sub,
     Subscriber, Survey, SurveyRun, Surveyor, Tune,
+};
+pub use endpoint::{
+    ConsumerOptions, DELETE_SUBSCRIPTION_CONTENT_TYPE, QueueConsumer, QueueProducer,
+    SUBSCRIPTION_CONTENT_TYPE,
 };
 pub use exec::Exec;
 pub use flow::{FlowInfo, FlowMeta, FlowStats, IncomingFlow};
@@ -150,8 +151,9 @@ pub use stream::{Acceptor, Flow, Peer};
 pub use tls::{ALPN, Alpn, ClientTls, PeerChain, RAFT_ALPN, ServerTls};
 pub use totals::{BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals};
 pub use transfer::{
-    Delivery, Gap, IncomingMeta, IncomingRequest, IncomingTransfer, OutgoingTransfer, ReplyStream,
-    TransferFailure, TransferMeta, new_trace,
+    Acker, Claim, ClientId, Delivery, ForwardedKey, Gap, IncomingMeta, IncomingRequest,
+    IncomingTransfer, Message, OutgoingTransfer, Principal, ReplyStream, TransferFailure,
+    TransferMeta, extension_keys, new_trace,
 };
 pub use trust::{ClientTrust, Trust, TrustSource, WeakTrustSource};
 pub use weida_core::{
@@ -179,6 +181,8 @@ mod chapters {
     struct Patterns;
     #[doc = include_str!("../../../docs/queues.md")]
     struct Queues;
+    #[doc = include_str!("../../../docs/rust-receiver.md")]
+    struct Receiver;
     #[doc = include_str!("../../../docs/runtime/guarantees.md")]
     struct Guarantees;
     #[doc = include_str!("../../../docs/runtime/failures.md")]

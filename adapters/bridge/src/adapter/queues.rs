@@ -150,4 +150,8 @@ pub struct SpooledMessage {
     pub size: usize,
     /// When the gateway received the message.
     pub received_at: Instant,
+    /// When the message expires.
+    pub expires_at: Option<Instant>,
+    /// The headers.
+    pub headers: Vec<(String, String)>,
 }

@@ -22,6 +22,9 @@ pub enum HeaderDirection {
     External,
 }
 
+/// The header that marks a dead letter with the path of the durable subscription that gave it up.
+pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
+
 /// Prefixes that are reserved in both directions.
 const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
 /// Prefixes of protocol-specific fields.

@@ -14,7 +14,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida::Trust;
 use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{ComponentError, Peers, PreparedReload, Reload, ReloadPlan, Task};
+use weida_bridge::adapter::{
+    ComponentError, Incident, Peers, PreparedReload, Reload, ReloadPlan, Task,
+};
 use weida_bridge::config::{Bind, Limits};
 use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
 
@@ -207,6 +209,10 @@ impl Component<WeidaAdapter> for WeidaComponent {
             .iter()
             .map(Listener::local_address)
             .collect()
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        self.0.active.lock().routes.incidents()
     }
 
     fn refresh_metrics(&self) {

@@ -12,27 +12,28 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use tokio::time::Instant;
+use weida::extension_keys::HEADERS;
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
 use weida_bridge::adapter::RouteSpec;
 use weida_bridge::message::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::message::reserved::{HeaderDirection, SUBSCRIPTION_HEADER, is_reserved};
 use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
     Via, WEIDA,
 };
-use weida_broker::{Codec, Outgoing, RefusalAction, Sequence};
+use weida_broker::{Codec, Outgoing, ProducerSequence, RefusalAction, Sequence};
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 
+use super::origin;
 use super::topic::{MAX_WRAPPED_TOPIC_BYTES, destination_topic, shorten};
 use crate::errors::SendFailure;
 
 // Extension keys in the frame header.
 const HOPS: u64 = 64;
 const VIA: u64 = 65;
-const HEADERS: u64 = 66;
 const LABEL: u64 = 67;
 const LIFETIME: u64 = 68;
 const HEADER_TYPES: u64 = 69;
@@ -178,8 +179,18 @@ impl Codec for EnvelopeCodec {
         })
     }
 
-    fn is_expired(envelope: &Envelope, now: Instant) -> bool {
-        envelope.is_expired(now)
+    fn expires_at(envelope: &Envelope) -> Option<Instant> {
+        envelope.expires_at
+    }
+
+    fn subscription(envelope: &Envelope) -> Option<u64> {
+        origin::parse_subscription(envelope.headers.get(SUBSCRIPTION_HEADER)?)
+    }
+
+    fn producer_sequence(envelope: &Envelope) -> Option<ProducerSequence> {
+        // An operator's replay is meant to be delivered again.
+        let text = envelope.headers.get(origin::SEQUENCE_HEADER);
+        origin::parse_sequence(text.filter(|_| !envelope.id.is_replay())?)
     }
 
     fn has_headers(envelope: &Envelope) -> bool {
@@ -229,7 +240,8 @@ fn encode(
         ..TransferMeta::default()
     };
     let mut encoded = EncodedMetadata { meta, prefix: None };
-    let mut headers = Cow::Borrowed(&envelope.headers);
+    let name = topic.as_deref().unwrap_or_default();
+    let mut headers = origin::encode(envelope, name, &mut encoded.meta);
     if let Some(dead_letter_info) = &envelope.dead_letter {
         for (name, value) in dead_letter_info.headers("gateway.") {
             // At the size limit, the message's own headers take precedence.
@@ -416,6 +428,9 @@ pub(crate) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
             }
         }
     }
+    if meta.extension(WRAPPED).is_none() {
+        origin::decode(&mut envelope, meta);
+    }
     envelope
 }
 
@@ -433,7 +448,9 @@ pub(crate) fn set_payload(
         return Some(());
     };
     version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
-    unwrap_payload(envelope)
+    unwrap_payload(envelope)?;
+    origin::decode(envelope, meta);
+    Some(())
 }
 
 /// Moves the wrapped metadata from the front of the payload into `envelope`. Returns `None` if it
@@ -458,6 +475,9 @@ pub(crate) fn unwrap_payload(envelope: &mut Envelope) -> Option<()> {
 
 fn push_header(envelope: &mut Envelope, name: &str, value: &str, code: u8) -> Option<()> {
     if is_reserved(name, HeaderDirection::External) {
+        if name == origin::PRINCIPAL_HEADER {
+            origin::decode_principal(envelope, value);
+        }
         return Some(());
     }
     let kind = HeaderType::from_code(code);

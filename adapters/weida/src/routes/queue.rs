@@ -10,13 +10,16 @@ mod sink;
 mod store;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida_bridge::adapter::{ComponentError, ComponentSpec, QueueControl, QueueStorage, Queues};
-use weida_bridge::engine::SpoolContents;
+use weida_bridge::adapter::{
+    ComponentError, ComponentSpec, Incident, QueueControl, QueueStorage, Queues,
+};
+use weida_bridge::engine::{Overflow, SpoolContents};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 use weida_broker::{QueueKind, QueueLimits};
@@ -117,6 +120,8 @@ impl QueueConfig {
             expiry: expiry.map_or(default.expiry, |time| time.get()),
             max_attempts: settings.max_attempts,
             backoff: settings.backoff,
+            drop_oldest: (self.routes.iter())
+                .all(|(route, _)| route.settings().overflow == Overflow::DropOldest),
         }
     }
 }
@@ -236,6 +241,18 @@ impl ActiveQueues {
             run(&queue, &*store.storage, stop).await;
         }));
         lease
+    }
+
+    pub(crate) fn incidents(&self) -> Vec<Incident> {
+        let leases = self.0.values().filter_map(|active| active.lease.upgrade());
+        let incidents = leases.map(|lease| Incident {
+            code: "subscription_full",
+            subject: Arc::clone(&lease.store.path),
+            message: "a durable subscription is full and has no active consumer, so its oldest \
+                      messages become dead letters; see `weida-gateway queues list`",
+            count: lease.queue.counters().overflowed.load(Relaxed),
+        });
+        incidents.collect()
     }
 
     pub(crate) fn refresh_metrics(&self) {

@@ -113,6 +113,8 @@ pub struct DeadLetterBounds {
     pub max_bytes: u64,
     /// The policy when either limit is reached.
     pub on_full: DeadLetterOverflow,
+    /// Whether the dead letters of full durable subscriptions are evicted before `on_full` applies.
+    pub evicts_overflow: bool,
 }
 
 impl DeadLetterBounds {
@@ -120,6 +122,7 @@ impl DeadLetterBounds {
         Self {
             max_messages: options.max_messages.get(),
             max_bytes: options.max_bytes.as_u64(),
+            evicts_overflow: options.on_full != Some(DeadLetterFullPolicy::Block),
             on_full: match options.on_full {
                 Some(DeadLetterFullPolicy::Block) => DeadLetterOverflow::Block,
                 Some(DeadLetterFullPolicy::DropOldest) => DeadLetterOverflow::DropOldest,

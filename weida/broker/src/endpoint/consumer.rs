@@ -11,11 +11,12 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
+use weida::extension_keys::{MISSED, REDELIVERED};
 use weida::{Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, ReportMode, codes};
 
 use crate::codec::{Codec, Outgoing, RefusalAction};
 use crate::queue::Queue;
-use crate::state::{ConsumerKey, Verdict, Work};
+use crate::state::{ConsumerKey, GroupId, Notice, Verdict, Work};
 use crate::store::DeadLetterCause;
 use crate::transfer::write_payload;
 
@@ -23,12 +24,15 @@ use crate::transfer::write_payload;
 const HANDOFF: usize = 256;
 /// How long to wait for the report of a transfer that the consumer has stopped.
 const STOP_REPORT_WAIT: Duration = Duration::from_millis(250);
+/// How long an evicted consumer may take to settle its deliveries.
+const EVICTION_GRACE: Duration = Duration::from_secs(2);
 
 /// A consumer that is attached to its queue. Dropping it requeues its messages.
 pub(super) struct ConsumerTask<C: Codec> {
     pub(super) queue: Arc<Queue<C>>,
     pub(super) consumer: Consumer,
     pub(super) key: ConsumerKey,
+    pub(super) group: GroupId,
     pub(super) wake: Arc<Notify>,
 }
 
@@ -52,8 +56,11 @@ impl<C: Codec> ConsumerTask<C> {
         let evicted = async {
             self.wait_for(|| self.queue.state.lock().is_evicted(self.key).then_some(()))
                 .await;
-            let reason = "the subscription was deleted, or resumed on another connection";
+            let reason = "another consumer has taken over, or the subscription was deleted";
             self.consumer.close(codes::CANCELED, reason);
+            // Closing ends the reports. They must count as losses, or a message that crashes its
+            // consumer would never be dead-lettered.
+            sleep(EVICTION_GRACE).await;
         };
         tokio::select! {
             biased;
@@ -77,17 +84,17 @@ impl<C: Codec> ConsumerTask<C> {
     async fn write_all(&self, sent: mpsc::Sender<(u64, Sent)>) {
         let hasher = RandomState::new();
         let next_batch = || match self.queue.state.lock().take_work(self.key) {
-            Work::Deliver(batch) => Some(Some(batch)),
+            Work::Deliver(batch, notices) => Some(Some((batch, notices))),
             Work::Finish => Some(None),
             Work::Wait => None,
         };
-        while let Some(mut batch) = self.wait_for(next_batch).await {
+        while let Some((mut batch, notices)) = self.wait_for(next_batch).await {
             if !self.queue.load_messages(&mut batch).await {
                 return;
             }
-            for (seq, message) in batch {
+            for ((seq, message), notice) in batch.into_iter().zip(notices) {
                 let result = match message {
-                    Some(message) => self.write(&message, &hasher).await,
+                    Some(message) => self.write(&message, notice, &hasher).await,
                     None => self.unsent(Ending::Settled(Verdict::Damaged)),
                 };
                 if sent.send((seq, result)).await.is_err() || self.consumer.is_connection_lost() {
@@ -103,19 +110,28 @@ impl<C: Codec> ConsumerTask<C> {
         Sent::Ended(ending)
     }
 
-    async fn write(&self, message: &C::Message, hasher: &RandomState) -> Sent {
-        if C::is_expired(message, Instant::now()) {
+    async fn write(&self, message: &C::Message, notice: Notice, hasher: &RandomState) -> Sent {
+        if C::expires_at(message).is_some_and(|at| at <= Instant::now()) {
             self.queue.counters.expired.fetch_add(1, Relaxed);
-            return self.unsent(Ending::Settled(Verdict::Done));
+            return self.unsent(Ending::Settled(Verdict::Expired));
         }
         let Some(outgoing) = C::encode(message, self.consumer.has_capability(), hasher) else {
             return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
         };
         let Outgoing {
-            meta,
+            mut meta,
             prefix,
             payload,
         } = outgoing;
+        for (key, value) in [
+            (REDELIVERED, notice.is_redelivery.into()),
+            (MISSED, notice.missed),
+        ] {
+            if value > 0 {
+                // This fails only if the codec has set the key itself.
+                let _: Result<(), _> = meta.extensions.insert(key, &u64::into(value));
+            }
+        }
         let bytes = (prefix.as_ref().map_or(0, |prefix| prefix.len()) + payload.len()) as u64;
         let meta = meta
             .with_content_len(bytes)
@@ -202,7 +218,9 @@ impl<C: Codec> ConsumerTask<C> {
                                 Ending::Rejected(cause) => cause,
                                 Ending::Settled(verdict) => {
                                     match verdict {
-                                        Verdict::Done | Verdict::Damaged => pauses = 0,
+                                        Verdict::Done | Verdict::Expired | Verdict::Damaged => {
+                                            pauses = 0;
+                                        }
                                         Verdict::Released | Verdict::Requeued | Verdict::Lost => {
                                             has_returned = true;
                                         }
@@ -213,7 +231,7 @@ impl<C: Codec> ConsumerTask<C> {
                                     }
                                 }
                             };
-                            let stored = self.queue.dead_letter(seq, cause);
+                            let stored = self.dead_letter(seq, cause);
                             waiting.push(Either::Right(Box::pin(stored.map(move |end| (seq, end)))));
                         }
                         if has_returned && !std::mem::replace(&mut is_paused, true) {
@@ -230,6 +248,17 @@ impl<C: Codec> ConsumerTask<C> {
                 }
             }
         }
+    }
+
+    async fn dead_letter(&self, seq: u64, cause: DeadLetterCause) -> Ending {
+        let _permit = self.queue.dead_letter_permits.acquire().await;
+        Ending::Settled(
+            match self.queue.dead_letter(vec![seq], cause, self.group).await {
+                Some(0) => Verdict::Damaged,
+                Some(_) => Verdict::Done,
+                None => Verdict::Released,
+            },
+        )
     }
 }
 
@@ -264,21 +293,5 @@ impl<C: Codec> Queue<C> {
             }
         }
         true
-    }
-
-    /// Hands a message to the dead letters of the store.
-    async fn dead_letter(&self, seq: u64, cause: DeadLetterCause) -> Ending {
-        let _permit = self.dead_letter_permits.acquire().await;
-        let mut batch = [(seq, None)];
-        if !self.load_messages(&mut batch).await {
-            return Ending::Settled(Verdict::Released);
-        }
-        let [(_, Some(message))] = batch else {
-            return Ending::Settled(Verdict::Damaged);
-        };
-        Ending::Settled(match self.store.dead_letter(message, cause).await {
-            Ok(()) => Verdict::Done,
-            Err(_) => Verdict::Released,
-        })
     }
 }

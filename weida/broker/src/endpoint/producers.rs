@@ -123,6 +123,11 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         };
         let code = if meta.content_type.as_deref() == Some(SUBSCRIPTION_CONTENT_TYPE) {
             codes::UNSUPPORTED
+        } else if meta.peer.is_none_or(|peer| peer.key().is_none())
+            && meta.producer_sequence().is_some()
+        {
+            // Without a key, resends cannot be recognized, and the producer relies on that.
+            codes::REJECTED
         } else if let Err(code) = self.host.authorize_producer(&transfer, &self.queue.path) {
             code
         } else if id

@@ -1,11 +1,14 @@
-//! Serves the requests that register durable subscriptions.
+//! Serves the requests that register and delete durable subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::info;
-use weida::{ErrorCode, IncomingRequest, PeerIdentity, SUBSCRIPTION_CONTENT_TYPE, TransferMeta};
+use weida::{
+    DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode, IncomingRequest, PeerIdentity,
+    SUBSCRIPTION_CONTENT_TYPE, TransferMeta,
+};
 use weida_core::filter;
 
 use crate::codec::Codec;
@@ -25,12 +28,18 @@ pub fn is_subscription_name(name: &str) -> bool {
 }
 
 /// Answers a request whose sender may subscribe at the queue's path.
-pub(super) async fn serve<C: Codec>(queue: Arc<Queue<C>>, mut request: IncomingRequest) {
-    if request.meta().content_type.as_deref() != Some(SUBSCRIPTION_CONTENT_TYPE) {
-        return request.refuse(ErrorCode::Unsupported).await;
-    }
+pub(super) async fn serve<C: Codec>(
+    queue: Arc<Queue<C>>,
+    mut request: IncomingRequest,
+    connection: u64,
+) {
+    let deleting = match request.meta().content_type.as_deref() {
+        Some(SUBSCRIPTION_CONTENT_TYPE) => None,
+        Some(DELETE_SUBSCRIPTION_CONTENT_TYPE) => Some(connection),
+        _ => return request.refuse(ErrorCode::Unsupported).await,
+    };
     let answer = async {
-        let path = match register(&queue, &mut request).await {
+        let path = match apply(&queue, &mut request, deleting).await {
             Ok(path) => path,
             Err(reason) => {
                 info!(
@@ -60,10 +69,12 @@ fn peer_name(peer: Option<&PeerIdentity>) -> String {
     }
 }
 
-/// Returns the path of the subscription once it is synced, or the reason for the log.
-async fn register<C: Codec>(
+/// Registers a subscription, or deletes it for the connection `deleting`. Returns the reply once
+/// the change is synced, or the reason for the log.
+async fn apply<C: Codec>(
     queue: &Queue<C>,
     request: &mut IncomingRequest,
+    deleting: Option<u64>,
 ) -> Result<String, String> {
     let Some(key) = request.meta().peer.as_ref().and_then(PeerIdentity::key) else {
         return Err("an anonymous peer cannot own a subscription".to_owned());
@@ -75,13 +86,23 @@ async fn register<C: Codec>(
     if !is_subscription_name(name) {
         return Err(format!("the name {name:?} is not valid"));
     }
+    let failed = |_| "the store is full or failing".to_owned();
+    if let Some(connection) = deleting {
+        let deleted = queue.update(|state, _| state.unregister(key, name, connection));
+        if let Some((messages, synced)) = deleted {
+            queue.subscriptions.send_replace(());
+            info!(code = "QUE010", path = &*queue.path, ?name, peer = %key, messages,
+                "a durable subscription was deleted by its owner");
+            synced.await.map_err(failed)?;
+        }
+        return Ok(String::new());
+    }
     let topics = request.meta().topic.as_deref().unwrap_or_default();
     filter::validate(topics).map_err(|error| format!("the filter is not valid: {error}"))?;
     let registered = queue.update(|state, now| state.register(key, name, topics, now));
     let (id, synced) = registered.map_err(|error| error.to_string())?;
     if let Some(synced) = synced {
         queue.subscriptions.send_replace(());
-        let failed = |_| "the store is full or failing".to_owned();
         synced.await.map_err(failed)?;
     }
     Ok(subscription_path(id))

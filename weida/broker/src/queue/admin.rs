@@ -20,6 +20,8 @@ pub struct QueueCounters {
     pub refused: AtomicU64,
     /// Messages that expired in the queue.
     pub expired: AtomicU64,
+    /// Messages that full subscriptions without an active consumer have dead-lettered.
+    pub overflowed: AtomicU64,
 }
 
 impl<C: Codec> Queue<C> {

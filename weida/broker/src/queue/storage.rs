@@ -1,5 +1,7 @@
 //! The task that loads a queue from the store, and then keeps the store up to date.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -9,16 +11,18 @@ use tracing::{error, warn};
 
 use super::Queue;
 use crate::codec::Codec;
-use crate::state::{Changes, QueueState};
-use crate::store::StoreError;
+use crate::state::{Changes, GroupId, Overflow, QueueState, subscription_path};
+use crate::store::{DeadLetterCause, StoreError};
 
 /// How long acknowledgements are collected before they are written. After a crash, the messages
 /// that were acknowledged in this time are delivered again.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(500);
-/// Interval between checks for expired subscriptions.
+/// Interval between checks for expired messages and subscriptions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two log lines about full subscriptions.
+const OVERFLOW_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl<C: Codec> Queue<C> {
     /// Loads the queue, and keeps its store up to date until `stop` is cancelled and all changes
@@ -32,7 +36,8 @@ impl<C: Codec> Queue<C> {
         }
         self.update(|state, _| state.resume_appends());
         self.loaded.cancel();
-        tokio::join!(self.append(&stop), self.maintain(&stop));
+        let overflow = stop.run_until_cancelled(Box::pin(self.relieve_full_subscriptions()));
+        tokio::join!(self.append(&stop), self.maintain(&stop), overflow);
         self.save().await;
         self.update(|state, _| {
             state.fail_appends();
@@ -42,8 +47,14 @@ impl<C: Codec> Queue<C> {
     }
 
     async fn load(&self) {
-        let subscriptions = self.retry(|| self.store.subscriptions()).await;
+        let (subscriptions, producers) = match self.has_subscriptions {
+            true => (self.retry(|| self.store.subscriptions()).await, Vec::new()),
+            false => (Vec::new(), self.retry(|| self.store.producers()).await),
+        };
         self.update(|state, now| {
+            for (id, record) in producers {
+                state.restore_producer(id, record);
+            }
             for subscription in subscriptions {
                 match subscription {
                     Some((id, row)) => state.restore_subscription(id, row, now),
@@ -69,9 +80,7 @@ impl<C: Codec> Queue<C> {
                 return;
             };
             from = last.seq + 1;
-            for row in &page {
-                state.restore(row.seq, &row.topic, row.size, row.received_at);
-            }
+            page.into_iter().for_each(|entry| state.restore(entry));
         }
     }
 
@@ -95,7 +104,14 @@ impl<C: Codec> Queue<C> {
         loop {
             let batch = self.update(|state, _| {
                 let rows = state.take_pending();
-                Some((rows.last()?.0 + 1, rows, next_commit()))
+                let Some((last, _)) = rows.last() else {
+                    // Only resends wait, and the writes of their originals have ended.
+                    if self.next_commit.lock().receiver_count() > 0 {
+                        next_commit().send_replace(Some(true));
+                    }
+                    return None;
+                };
+                Some((last + 1, rows, next_commit()))
             });
             let Some((end, rows, commit)) = batch else {
                 match stop.run_until_cancelled(self.has_appends.notified()).await {
@@ -136,7 +152,7 @@ impl<C: Codec> Queue<C> {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                now = expiry.tick(), if self.has_subscriptions => {
+                now = expiry.tick() => {
                     let elapsed = now.saturating_duration_since(checked_at);
                     checked_at = now;
                     self.expire(elapsed, &mut dropped);
@@ -146,11 +162,13 @@ impl<C: Codec> Queue<C> {
         }
     }
 
-    /// Expires subscriptions, and logs the losses since `dropped` was last updated.
+    /// Expires messages and subscriptions, and logs the losses since `dropped` was last updated.
     fn expire(&self, elapsed: Duration, dropped: &mut u64) {
         let dropped_now = |state: &QueueState<C>, now| state.totals(now).dropped;
         let (messages, expired) = self.update(|state, now| {
             let messages = dropped_now(state, now) - *dropped;
+            let stale = state.expire_messages(now) as u64;
+            self.counters.expired.fetch_add(stale, Relaxed);
             let expired = state.expire(elapsed, now);
             *dropped = dropped_now(state, now);
             (messages, expired)
@@ -160,7 +178,7 @@ impl<C: Codec> Queue<C> {
                 code = "QUE003",
                 path = &*self.path,
                 messages,
-                "full subscriptions without an active consumer lost their oldest messages"
+                "dropped messages that were damaged, or the oldest of a full subscription"
             );
         }
         for info in expired {
@@ -176,9 +194,67 @@ impl<C: Codec> Queue<C> {
         }
     }
 
+    /// Dead-letters or drops the messages by which subscriptions exceed their limits.
+    async fn relieve_full_subscriptions(&self) {
+        let mut logged_at: Option<Instant> = None;
+        loop {
+            let Some((id, seqs)) = self.update(|state, _| state.take_overflow()) else {
+                self.has_overflow.notified().await;
+                continue;
+            };
+            let (count, cause) = (seqs.len() as u64, DeadLetterCause::SubscriptionFull);
+            let fate = if self.limits().drop_oldest {
+                Overflow::Dropped
+            } else if self.dead_letter(seqs, cause, id).await.is_some() {
+                Overflow::DeadLettered
+            } else {
+                Overflow::Failed
+            };
+            self.update(|state, _| state.end_overflow(id, fate));
+            match fate {
+                Overflow::Dropped => {}
+                Overflow::Failed => sleep(STORE_RETRY).await,
+                Overflow::DeadLettered => {
+                    self.counters.overflowed.fetch_add(count, Relaxed);
+                    if logged_at.is_none_or(|at| at.elapsed() >= OVERFLOW_LOG_INTERVAL) {
+                        logged_at = Some(Instant::now());
+                        warn!(
+                            code = "QUE007",
+                            path = &*self.path,
+                            subscription = subscription_path(id),
+                            "a full subscription is dead-lettering its oldest messages"
+                        );
+                    }
+                }
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Hands messages of a group to the dead letters of the store. Returns the number of those that
+    /// were not damaged, or `None` if the store has failed.
+    pub(crate) async fn dead_letter(
+        &self,
+        seqs: Vec<u64>,
+        cause: DeadLetterCause,
+        group: GroupId,
+    ) -> Option<usize> {
+        let mut rows = self.store.read(seqs).await.ok()?;
+        rows.sort_unstable_by_key(|(seq, _)| *seq);
+        let messages: Vec<Arc<C::Message>> = rows.into_iter().map(|(_, message)| message).collect();
+        let (count, subscription) = (messages.len(), self.has_subscriptions.then_some(group));
+        let stored = self.store.dead_letter(messages, cause, subscription);
+        stored.await.ok().map(|()| count)
+    }
+
     /// Writes the changes since the last call, and returns whether that succeeded.
     async fn save(&self) -> bool {
         let mut changes: Changes = self.state.lock().take_changes();
+        // A message is the only record of its number until then. After a failure, a resend is at
+        // worst stored twice.
+        if !changes.producers.is_empty() {
+            let _: Result<(), _> = self.store.save_producers(&changes.producers).await;
+        }
         let released = std::mem::take(&mut changes.released);
         if !released.is_empty() {
             // After a failure, the messages are at worst delivered again.

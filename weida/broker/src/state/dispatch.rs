@@ -31,15 +31,14 @@ pub(crate) struct Attachment {
     /// Identifies the connection.
     pub(crate) connection: u64,
     pub(crate) filter: String,
-    /// If set, the consumer replaces those with the same key and filter on other connections. Such
-    /// a connection is dead, and would keep its messages until it times out.
-    pub(crate) exclusive: Option<Fingerprint>,
     /// Signalled when the consumer has work.
     pub(crate) wake: Arc<Notify>,
 }
 
 pub(super) struct ConsumerState {
     attachment: Attachment,
+    /// The key and instance name under which a later consumer replaces this one.
+    identity: Option<(Fingerprint, Option<String>)>,
     /// The consumers that this one replaces. To keep the order, it gets no messages until they have
     /// settled or returned theirs.
     predecessors: Vec<ConsumerKey>,
@@ -61,18 +60,35 @@ pub(super) struct ConsumerState {
 
 /// The next step of a consumer's task.
 pub(crate) enum Work<M> {
-    /// Deliver these messages. Those that are `None` must be read from the store.
-    Deliver(Vec<(u64, Option<Arc<M>>)>),
+    /// Deliver these messages, each with its notice. Those that are `None` must be read from the
+    /// store.
+    Deliver(Vec<(u64, Option<Arc<M>>)>, Vec<Notice>),
     Wait,
     /// The consumer has unsubscribed, and gets no more messages.
     Finish,
 }
 
+/// What a consumer is told with a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Notice {
+    pub(crate) is_redelivery: bool,
+    pub(crate) missed: u64,
+}
+
+/// The result of a consumer meeting a subscribed one with the same identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Takeover {
+    Replaced,
+    Standby,
+}
+
 /// The result of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The message was processed or dead-lettered, or has expired.
+    /// The message was processed or dead-lettered.
     Done,
+    /// The message has expired, and was not sent.
+    Expired,
     /// The message cannot be read from the store.
     Damaged,
     /// The message was returned without an attempt to process it.
@@ -87,28 +103,13 @@ impl<C: Codec> QueueState<C> {
     /// Adds a consumer without credit. Returns `None` if its group no longer exists.
     pub(crate) fn attach(&mut self, attachment: Attachment, now: Instant) -> Option<ConsumerKey> {
         let group = self.groups.get_mut(&attachment.group)?;
-        let mut predecessors = Vec::new();
-        for key in group
-            .consumers
-            .iter()
-            .filter(|_| attachment.exclusive.is_some())
-        {
-            if let Some(old) = self.consumers.get_mut(key)
-                && old.attachment.exclusive == attachment.exclusive
-                && old.attachment.filter == attachment.filter
-            {
-                if old.attachment.connection != attachment.connection {
-                    old.evict();
-                }
-                predecessors.extend((!old.is_subscribed).then_some(*key));
-            }
-        }
         self.next_consumer += 1;
         group.consumers.push_back(self.next_consumer);
         group.active_at = now;
         let consumer = ConsumerState {
             attachment,
-            predecessors,
+            identity: None,
+            predecessors: Vec::new(),
             limit: 0,
             delivered: 0,
             unsettled: BTreeSet::new(),
@@ -123,12 +124,61 @@ impl<C: Codec> QueueState<C> {
         Some(self.next_consumer)
     }
 
+    /// Gives a consumer its identity, unless it has one. Call this before its first credit.
+    ///
+    /// The consumer replaces those with the same identity and filter on other connections. Such a
+    /// connection is usually dead, and would keep its messages until it times out. If it was alive,
+    /// its consumer returns as a standby, which waits for the others instead of replacing them.
+    pub(crate) fn identify(
+        &mut self,
+        key: ConsumerKey,
+        (peer, instance): (Fingerprint, Option<&str>),
+        is_standby: bool,
+    ) -> Option<Takeover> {
+        let new = self
+            .consumers
+            .get(&key)
+            .filter(|new| new.identity.is_none())?;
+        let (connection, filter) = (new.attachment.connection, new.attachment.filter.clone());
+        let identity = Some((peer, instance.map(str::to_owned)));
+        let (mut predecessors, mut takeover) = (Vec::new(), None);
+        for other in &self.groups.get(&new.attachment.group)?.consumers {
+            let old = self.consumers.get_mut(other);
+            let Some(old) =
+                old.filter(|old| old.identity == identity && old.attachment.filter == filter)
+            else {
+                continue;
+            };
+            if old.attachment.connection == connection {
+                predecessors.extend((!old.is_subscribed).then_some(*other));
+                continue;
+            }
+            predecessors.push(*other);
+            if is_standby {
+                takeover = takeover.or_else(|| old.is_subscribed.then_some(Takeover::Standby));
+            } else {
+                takeover = takeover.or_else(|| old.is_subscribed.then_some(Takeover::Replaced));
+                old.evict(None);
+            }
+        }
+        let new = self.consumers.get_mut(&key)?;
+        (new.identity, new.predecessors) = (identity, predecessors);
+        takeover
+    }
+
     /// Removes a consumer, and requeues the messages that it still holds.
     pub(crate) fn detach(&mut self, key: ConsumerKey) {
         let Some(consumer) = self.consumers.get(&key) else {
             return;
         };
         let id = consumer.attachment.group;
+        if let Some(group) = self.groups.get_mut(&id) {
+            let held = consumer.unsettled.iter();
+            for seq in held.filter(|seq| !consumer.assigned.contains(seq)) {
+                // This marks the next delivery as a redelivery.
+                group.failures.entry(*seq).or_default();
+            }
+        }
         for seq in consumer.unsettled.clone() {
             self.requeue(key, seq);
         }
@@ -196,17 +246,24 @@ impl<C: Codec> QueueState<C> {
         let Some(consumer) = consumer.filter(|consumer| consumer.is_subscribed) else {
             return Work::Finish;
         };
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let Some(group) = self.groups.get_mut(&consumer.attachment.group) else {
+            return Work::Finish;
+        };
+        let (mut batch, mut notices, mut bytes) = (Vec::new(), Vec::new(), 0);
         while batch.len() < BATCH_MESSAGES
             && bytes < BATCH_BYTES
             && let Some(seq) = consumer.assigned.pop_front()
         {
             bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
             batch.push((seq, self.log.cached(seq)));
+            notices.push(Notice {
+                is_redelivery: seq < self.restored_end || group.failures.contains_key(&seq),
+                missed: group.notice_for(seq),
+            });
         }
         match batch.is_empty() {
             true => Work::Wait,
-            false => Work::Deliver(batch),
+            false => Work::Deliver(batch, notices),
         }
     }
 
@@ -227,8 +284,14 @@ impl<C: Codec> QueueState<C> {
         }
         let max_attempts = self.limits.max_attempts;
         match verdict {
-            Verdict::Done | Verdict::Damaged => {
+            Verdict::Done | Verdict::Expired | Verdict::Damaged => {
                 group.active_at = now;
+                if let Some((noticed, count)) = group.missed_notice
+                    && (noticed, verdict) == (seq, Verdict::Done)
+                {
+                    group.missed -= count;
+                }
+                group.missed += u64::from(verdict == Verdict::Damaged && group.owner.is_some());
                 group.dropped += u64::from(verdict == Verdict::Damaged);
                 self.dropped += u64::from(verdict == Verdict::Damaged);
                 self.take_back(key, seq);
@@ -270,8 +333,14 @@ impl<C: Codec> QueueState<C> {
     }
 
     fn requeue(&mut self, key: ConsumerKey, seq: u64) {
-        let id = self.take_back(key, seq);
-        let Some(group) = id.and_then(|id| self.groups.get_mut(&id)) else {
+        if let Some(id) = self.take_back(key, seq) {
+            self.put_back(id, seq);
+        }
+    }
+
+    /// Makes a message that a group holds below its cursor wait for a consumer again.
+    pub(super) fn put_back(&mut self, id: GroupId, seq: u64) {
+        let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
         group.ready.insert(seq);
@@ -337,9 +406,10 @@ impl ConsumerState {
         self.is_isolating = is_alone;
     }
 
-    /// Makes the consumer's task close its connection and detach.
-    pub(super) fn evict(&mut self) {
-        (self.is_evicted, self.is_subscribed) = (true, false);
+    /// Makes the consumer's task detach, and close its connection unless that is `spared`.
+    pub(super) fn evict(&mut self, spared: Option<u64>) {
+        self.is_evicted |= spared != Some(self.attachment.connection);
+        self.is_subscribed = false;
         self.attachment.wake.notify_waiters();
     }
 }

@@ -14,11 +14,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_core::{Fingerprint, filter};
 
-use super::log::Log;
-use super::{ConsumerKey, QueueLimits};
+use super::log::{Log, Row};
+use super::{ConsumerKey, GroupId, QueueLimits, UNCLAIMED_GROUP};
 use crate::codec::Codec;
 
 pub(super) struct Group {
+    pub(super) id: GroupId,
     /// `None` for the group of a plain queue.
     pub(super) owner: Option<Owner>,
     /// Each filter with the first sequence number to which it applies, oldest first.
@@ -26,6 +27,8 @@ pub(super) struct Group {
     pub(super) cursor: u64,
     /// The messages below `cursor` that wait for a consumer.
     pub(super) ready: BTreeSet<u64>,
+    /// The messages below `cursor` that are being dead-lettered because the group is full.
+    pub(super) overflowing: BTreeSet<u64>,
     /// The failed deliveries of the messages that had any.
     pub(super) failures: HashMap<u64, Failures>,
     /// The consumers, in the order in which they get the next messages.
@@ -36,6 +39,10 @@ pub(super) struct Group {
     /// When a consumer last attached or settled a message, or the group was last empty.
     pub(super) active_at: Instant,
     pub(super) dropped: u64,
+    /// The number of missed messages that the consumer has not confirmed knowing of.
+    pub(super) missed: u64,
+    /// The message whose delivery reports a part of `missed`, and that part.
+    pub(super) missed_notice: Option<(u64, u64)>,
 }
 
 /// The identity and lifetime of a durable subscription.
@@ -59,18 +66,22 @@ pub(super) struct Failures {
 }
 
 impl Group {
-    pub(super) fn shared(now: Instant) -> Self {
+    pub(super) fn new(id: GroupId, now: Instant) -> Self {
         Self {
+            id,
             owner: None,
             filters: vec![(0, String::new())],
             cursor: 0,
             ready: BTreeSet::new(),
+            overflowing: BTreeSet::new(),
             failures: HashMap::new(),
             consumers: VecDeque::new(),
             messages: 0,
             bytes: 0,
             active_at: now,
             dropped: 0,
+            missed: 0,
+            missed_notice: None,
         }
     }
 
@@ -85,15 +96,33 @@ impl Group {
                 is_synced: false,
             }),
             filters: Vec::new(),
-            ..Self::shared(now)
+            ..Self::new(UNCLAIMED_GROUP, now)
         }
     }
 
-    /// Returns whether the filter that applied when the message arrived matches its topic.
-    pub(super) fn matches(&self, seq: u64, topic: &str) -> bool {
+    /// Returns whether the filter that applied when the message arrived matches its topic,
+    /// or the message is meant for this group alone.
+    pub(super) fn matches(&self, seq: u64, row: &Row) -> bool {
+        if let Some(id) = row.subscription {
+            return id == self.id;
+        }
         let mut filters = self.filters.iter().rev();
         let current = filters.find(|(from, _)| *from <= seq);
-        current.is_some_and(|(_, current)| filter::matches(topic, current))
+        current.is_some_and(|(_, current)| filter::matches(&row.topic, current))
+    }
+
+    /// Returns whether the group holds a message, and has given it to no consumer.
+    pub(super) fn is_waiting(&self, seq: u64, row: &Row) -> bool {
+        self.ready.contains(&seq) || seq >= self.cursor && self.matches(seq, row)
+    }
+
+    /// Returns how many missed messages the delivery of `seq` reports.
+    pub(super) fn notice_for(&mut self, seq: u64) -> u64 {
+        if self.missed == 0 || self.missed_notice.is_some_and(|(other, _)| other != seq) {
+            return 0;
+        }
+        self.missed_notice = Some((seq, self.missed));
+        self.missed
     }
 
     pub(super) const fn is_full(&self, limits: &QueueLimits) -> bool {
@@ -120,6 +149,7 @@ impl Group {
     pub(super) fn remove(&mut self, seq: u64, size: u32) {
         self.messages -= 1;
         self.bytes -= u64::from(size);
+        self.missed_notice.take_if(|(noticed, _)| *noticed == seq);
         if !self.failures.is_empty() {
             self.failures.remove(&seq);
         }
@@ -128,7 +158,7 @@ impl Group {
     /// Moves the cursor to the next committed message that the group holds, and returns it.
     pub(super) fn seek(&mut self, log: &Log<impl Codec>) -> Option<u64> {
         let mut rows = log.range(self.cursor..log.committed);
-        let next = rows.find(|(seq, row)| self.matches(**seq, &row.topic));
+        let next = rows.find(|(seq, row)| self.matches(**seq, row));
         let next = next.map(|(seq, _)| *seq);
         self.cursor = next.unwrap_or_else(|| self.cursor.max(log.committed));
         next
@@ -152,7 +182,7 @@ impl Group {
         from: &mut u64,
     ) -> Option<u64> {
         let is_wanted = |seq: u64| {
-            let matches = |row: &super::log::Row| filter::matches(&row.topic, filter);
+            let matches = |row: &Row| filter::matches(&row.topic, filter);
             filter.is_empty() || log.row(seq).is_some_and(matches)
         };
         let mut next = self

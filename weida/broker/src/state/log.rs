@@ -1,7 +1,7 @@
 //! The index of a queue's stored messages, and a cache of the latest ones.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 use crate::codec::Codec;
+use crate::store::IndexEntry;
 
 /// Limits of the cache, which saves reading the store while consumers keep up.
 const CACHE_MESSAGES: usize = 4096;
@@ -21,8 +22,11 @@ pub(super) struct Row {
     pub(super) topic: Arc<str>,
     pub(super) size: u32,
     /// The number of groups that hold the message.
-    holders: u32,
+    pub(super) holders: u32,
+    /// The only group that gets the message, regardless of its filter.
+    pub(super) subscription: Option<u64>,
     received_at: Instant,
+    expires_at: Option<Instant>,
 }
 
 #[derive(SmartDefault)]
@@ -36,6 +40,8 @@ pub(super) struct Log<C: Codec> {
     pub(super) pending: Vec<(u64, Arc<C::Message>)>,
     /// Rows to remove from the store.
     pub(super) released: Vec<u64>,
+    /// The messages that expire, soonest first.
+    expiring: BTreeSet<(Instant, u64)>,
     cache: BTreeMap<u64, Arc<C::Message>>,
     cache_bytes: u64,
 }
@@ -73,10 +79,48 @@ impl<C: Codec> Log<C> {
         self.committed = self.next_seq;
     }
 
+    /// Returns the committed messages that have expired, with their rows.
+    pub(super) fn expired(&self, now: Instant) -> impl Iterator<Item = (u64, &Row)> {
+        let due = self.expiring.range(..=(now, u64::MAX)).map(|(_, seq)| *seq);
+        due.filter(|seq| *seq < self.committed)
+            .filter_map(|seq| Some((seq, self.row(seq)?)))
+    }
+
+    /// Describes a stored message, which has no holder yet.
+    pub(super) fn stored_row(&self, entry: &IndexEntry) -> Row {
+        Row {
+            topic: self.share(&entry.topic),
+            size: entry.size,
+            holders: 0,
+            subscription: entry.subscription,
+            received_at: entry.received_at,
+            expires_at: entry.expires_at,
+        }
+    }
+
+    /// Describes a new message, which has no holder yet.
+    pub(super) fn new_row(&self, message: &C::Message) -> Row {
+        Row {
+            topic: self.share(&C::topic(message)),
+            size: C::size(message),
+            holders: 0,
+            subscription: C::subscription(message),
+            received_at: C::received_at(message),
+            expires_at: C::expires_at(message),
+        }
+    }
+
+    /// Saves memory if a topic equals that of the latest message.
+    fn share(&self, topic: &str) -> Arc<str> {
+        let last = self.rows.last_key_value().map(|(_, row)| &row.topic);
+        let same_topic = last.filter(|last| ***last == *topic).cloned();
+        same_topic.unwrap_or_else(|| topic.into())
+    }
+
     /// Adds a message that is in the store.
-    pub(super) fn restore(&mut self, seq: u64, topic: &str, size: u32, holders: u32, at: Instant) {
+    pub(super) fn restore(&mut self, seq: u64, row: Row) {
         self.skip_to(seq + 1);
-        self.insert(seq, topic, size, holders, at);
+        self.insert(seq, row);
     }
 
     /// Adds a holder to each message from `from` on that `hold` accepts.
@@ -87,10 +131,10 @@ impl<C: Codec> Log<C> {
     }
 
     /// Adds a new message.
-    pub(super) fn push(&mut self, topic: &str, holders: u32, message: Arc<C::Message>) {
-        let (seq, size) = (self.next_seq, C::size(&message));
+    pub(super) fn push(&mut self, row: Row, message: Arc<C::Message>) {
+        let (seq, size) = (self.next_seq, row.size);
         self.next_seq += 1;
-        self.insert(seq, topic, size, holders, C::received_at(&message));
+        self.insert(seq, row);
         self.cache.insert(seq, Arc::clone(&message));
         self.cache_bytes += u64::from(size);
         self.pending.push((seq, message));
@@ -101,17 +145,10 @@ impl<C: Codec> Log<C> {
         }
     }
 
-    fn insert(&mut self, seq: u64, topic: &str, size: u32, holders: u32, received_at: Instant) {
-        let last = self.rows.last_key_value().map(|(_, row)| &row.topic);
-        let same_topic = last.filter(|last| ***last == *topic).cloned();
-        let row = Row {
-            topic: same_topic.unwrap_or_else(|| topic.into()),
-            size,
-            holders,
-            received_at,
-        };
+    fn insert(&mut self, seq: u64, row: Row) {
+        self.expiring.extend(row.expires_at.map(|at| (at, seq)));
+        self.bytes += u64::from(row.size);
         self.rows.insert(seq, row);
-        self.bytes += u64::from(size);
     }
 
     /// Removes one holder of a message, and the message with its last one. Returns its size.
@@ -122,7 +159,9 @@ impl<C: Codec> Log<C> {
         let size = row.get().size;
         row.get_mut().holders -= 1;
         if row.get().holders == 0 {
-            row.remove();
+            if let Some(at) = row.remove().expires_at {
+                self.expiring.remove(&(at, seq));
+            }
             self.bytes -= u64::from(size);
             self.released.push(seq);
             if self.cache.remove(&seq).is_some() {

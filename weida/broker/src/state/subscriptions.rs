@@ -9,7 +9,7 @@ use weida_core::Fingerprint;
 use super::group::{Group, Owner};
 use super::{GroupId, QueueState, QueueStats, SHARED_GROUP, UNCLAIMED_GROUP};
 use crate::codec::Codec;
-use crate::store::SubscriptionRecord;
+use crate::store::{ProducerRecord, SubscriptionRecord};
 
 /// Maximum number of subscriptions that one key may have at a path.
 pub(super) const MAX_PER_KEY: usize = 64;
@@ -54,6 +54,8 @@ pub(crate) struct Changes {
     pub(crate) released: Vec<u64>,
     /// Subscriptions to write, or to delete if they are `None`.
     pub(crate) subscriptions: Vec<(GroupId, Option<SubscriptionRecord>)>,
+    /// Producers to write, or to delete if they are `None`.
+    pub(crate) producers: Vec<(u64, Option<ProducerRecord>)>,
     /// To signal once `subscriptions` are synced.
     pub(crate) waiters: Vec<oneshot::Sender<()>>,
 }
@@ -100,10 +102,10 @@ impl<C: Codec> QueueState<C> {
             let mut group = Group {
                 filters: vec![(cursor, filter.to_owned())],
                 cursor,
-                ..Group::shared(now)
+                ..Group::new(id, now)
             };
             self.log.hold_from(cursor, |seq, row| {
-                let matches = group.matches(seq, &row.topic);
+                let matches = group.matches(seq, row);
                 if matches {
                     group.add(row.size);
                 }
@@ -163,20 +165,44 @@ impl<C: Codec> QueueState<C> {
             }),
             filters: row.filters,
             cursor: row.cursor,
+            missed: row.missed,
             ready: row.unsettled.into_iter().collect(),
-            ..Group::shared(now)
+            ..Group::new(id, now)
         };
         self.groups.insert(id, group);
     }
 
+    /// Deletes the subscription `name` of `key`, if it exists, for a request on `connection`.
+    /// Returns the number of its messages, and the signal that the deletion is synced.
+    pub(crate) fn unregister(
+        &mut self,
+        key: Fingerprint,
+        name: &str,
+        connection: u64,
+    ) -> Option<(usize, oneshot::Receiver<()>)> {
+        let is_named = |owner: &Owner| owner.key == key && owner.name == name;
+        let mut groups = self.groups.values();
+        let group = groups.find(|group| group.owner.as_ref().is_some_and(is_named))?;
+        let messages = self.delete_except(group.id, Some(connection))?;
+        let (waiter, synced) = oneshot::channel();
+        self.save_waiters.push(waiter);
+        Some((messages, synced))
+    }
+
     /// Deletes a subscription, evicts its consumers, and returns the number of its messages.
     pub(crate) fn delete(&mut self, id: GroupId) -> Option<usize> {
+        self.delete_except(id, None)
+    }
+
+    /// Like [`delete`](Self::delete), but keeps the connection `spared` open.
+    fn delete_except(&mut self, id: GroupId, spared: Option<u64>) -> Option<usize> {
         self.owner(id)?;
         let mut group = self.groups.remove(&id)?;
         let mut held = Vec::from_iter(std::mem::take(&mut group.ready));
+        held.extend(&group.overflowing);
         for key in &group.consumers {
             if let Some(consumer) = self.consumers.get_mut(key) {
-                consumer.evict();
+                consumer.evict(spared);
                 for seq in consumer.unsettled.clone() {
                     self.take_back(*key, seq);
                     held.push(seq);
@@ -184,7 +210,7 @@ impl<C: Codec> QueueState<C> {
             }
         }
         let unread = self.log.range(group.cursor..self.log.next_seq);
-        let unread = unread.filter(|(seq, row)| group.matches(**seq, &row.topic));
+        let unread = unread.filter(|(seq, row)| group.matches(**seq, row));
         held.extend(unread.map(|(seq, _)| *seq));
         for seq in &held {
             self.log.release(*seq);
@@ -227,7 +253,7 @@ impl<C: Codec> QueueState<C> {
 
     /// Returns whether [`take_changes`](Self::take_changes) has anything for the store.
     pub(crate) fn has_changes(&self) -> bool {
-        !self.log.released.is_empty() || !self.unsaved.is_empty()
+        !self.log.released.is_empty() || !self.unsaved.is_empty() || self.producers.has_changes()
     }
 
     pub(crate) fn take_changes(&mut self) -> Changes {
@@ -239,6 +265,7 @@ impl<C: Codec> QueueState<C> {
         Changes {
             released,
             subscriptions: unsaved.map(|id| (id, self.row(id))).collect(),
+            producers: self.producers.take_changes(),
             waiters: std::mem::take(&mut self.save_waiters),
         }
     }
@@ -272,12 +299,13 @@ impl<C: Codec> QueueState<C> {
     fn row(&self, id: GroupId) -> Option<SubscriptionRecord> {
         let group = self.groups.get(&id)?;
         let owner = group.owner.as_ref()?;
-        let ready = group.ready.iter().copied();
+        let ready = group.ready.iter().chain(&group.overflowing).copied();
         Some(SubscriptionRecord {
             key: owner.key.to_string(),
             name: owner.name.clone(),
             filters: group.filters.clone(),
             cursor: group.cursor,
+            missed: group.missed,
             unsettled: ready.chain(self.unsettled(group)).collect(),
             absent_millis: u64::try_from(owner.absent.as_millis()).unwrap_or(u64::MAX),
         })

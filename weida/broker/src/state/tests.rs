@@ -5,9 +5,11 @@ use std::ops::Range;
 use weida_core::Fingerprint;
 
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
+use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
+use super::producers::{MAX_NAMES_PER_KEY, MAX_RANGES};
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
 use super::*;
-use crate::codec::{Message, RawCodec};
+use crate::codec::{Message, ProducerSequence, RawCodec};
 
 const LIMITS: QueueLimits = QueueLimits {
     max_messages: 10_000,
@@ -16,6 +18,7 @@ const LIMITS: QueueLimits = QueueLimits {
     expiry: Duration::from_secs(60),
     max_attempts: 3,
     backoff: (Duration::ZERO, Duration::ZERO),
+    drop_oldest: false,
 };
 
 struct Fixture {
@@ -59,10 +62,12 @@ impl Fixture {
             group,
             connection,
             filter: filter.to_owned(),
-            exclusive: self.state.owner(group),
             wake: Arc::default(),
         };
         let consumer = self.state.attach(attachment, self.now).unwrap();
+        if let Some(owner) = self.state.owner(group) {
+            self.state.identify(consumer, (owner, None), false);
+        }
         self.state.grant(consumer, limit);
         consumer
     }
@@ -70,7 +75,7 @@ impl Fixture {
     /// Returns the sequence numbers of the messages that were assigned to `consumer`.
     fn receive(&mut self, consumer: ConsumerKey) -> Vec<u64> {
         let mut seqs = Vec::new();
-        while let Work::Deliver(batch) = self.state.take_work(consumer) {
+        while let Work::Deliver(batch, _) = self.state.take_work(consumer) {
             seqs.extend(batch.into_iter().map(|(seq, _)| seq));
         }
         seqs
@@ -87,6 +92,45 @@ impl Fixture {
         poison
     }
 
+    fn notices(&mut self, consumer: ConsumerKey) -> Vec<(u64, bool, u64)> {
+        let Work::Deliver(batch, notices) = self.state.take_work(consumer) else {
+            return Vec::new();
+        };
+        let all = batch.into_iter().zip(notices);
+        Vec::from_iter(all.map(|((seq, _), notice)| (seq, notice.is_redelivery, notice.missed)))
+    }
+
+    /// Ends one batch of overflow with `fate`, and returns its messages.
+    fn overflow(&mut self, fate: Overflow) -> Vec<u64> {
+        let (id, seqs) = self.state.take_overflow().unwrap_or_default();
+        self.state.end_overflow(id, fate);
+        seqs
+    }
+
+    /// Offers a numbered message, and returns whether it was added.
+    fn offer_numbered(&mut self, owner: u8, name: &str, number: u64) -> bool {
+        let (key, name, before) = (key(owner), name.to_owned(), self.state.size());
+        let message = Message {
+            sequence: Some(ProducerSequence { key, name, number }),
+            ..Message::new("a", "x")
+        };
+        self.state.offer(message.into(), false, self.now).unwrap();
+        self.state.size() != before
+    }
+
+    /// Describes a stored message on the topic `a`.
+    fn entry(&self, seq: u64) -> IndexEntry {
+        IndexEntry {
+            seq,
+            topic: "a".to_owned(),
+            size: 2,
+            received_at: self.now,
+            expires_at: None,
+            subscription: None,
+            producer_sequence: None,
+        }
+    }
+
     /// Returns the state after a restart in which the store has `rows`, all on the topic `a`.
     fn restart(&mut self, rows: Range<u64>) -> Self {
         let mut next = Self::new(true);
@@ -94,7 +138,7 @@ impl Fixture {
         for (id, row) in self.state.take_changes().subscriptions {
             next.state.restore_subscription(id, row.unwrap(), self.now);
         }
-        rows.for_each(|seq| next.state.restore(seq, "a", 2, self.now));
+        rows.for_each(|seq| next.state.restore(self.entry(seq)));
         next.state.restored();
         next
     }
@@ -279,9 +323,113 @@ fn full_subscription_stops_the_sender_unless_it_is_stalled_and_another_has_room(
     assert_eq!(queue.offer("a"), Err(OfferError::Full));
     queue.now += STALLED_AFTER;
     queue.send("a", 1);
+    assert_eq!(queue.overflow(Overflow::Failed), [0]);
+    assert_eq!(queue.overflow(Overflow::DeadLettered), [0]);
+    assert!(queue.state.take_overflow().is_none());
+    assert_eq!(queue.state.totals(queue.now).dropped, 0);
+
+    // The gap is reported until a message that reports it is acknowledged, even after a restart.
     queue.state.grant(consumer, 9);
-    assert_eq!(queue.receive(consumer), [1, 2]);
+    assert_eq!(queue.notices(consumer), [(1, false, 1), (2, false, 0)]);
+    let mut queue = queue.restart(1..3);
+    let consumer = queue.attach(slow, 1, "", 1);
+    assert_eq!(queue.notices(consumer), [(1, true, 1)]);
+    queue.settle(consumer, &[1], Verdict::Done);
+    queue.state.grant(consumer, 9);
+    assert_eq!(queue.notices(consumer), [(2, true, 0)]);
+}
+
+#[test]
+fn senders_wait_while_a_full_subscription_cannot_dead_letter() {
+    let mut queue = Fixture::new(true);
+    queue.state.limits.max_messages = 1;
+    let [_absent, other] = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    for _ in 0..=EXCESS_MESSAGES {
+        queue.send("a", 1);
+        queue.state.purge(other);
+    }
+    assert_eq!(queue.offer("a"), Err(OfferError::Full));
+    // A crash during the write must not lose the messages.
+    let (id, seqs) = queue.state.take_overflow().unwrap();
+    let mut restarted = queue.restart(0..EXCESS_MESSAGES + 1);
+    assert_eq!(restarted.state.purge(id) as u64, EXCESS_MESSAGES + 1);
+    assert_eq!(seqs[0], 0);
+    queue.state.end_overflow(id, Overflow::DeadLettered);
+    assert!(queue.state.take_has_room());
+    queue.send("a", 1);
+}
+
+#[test]
+fn drop_policy_does_not_wait_for_an_active_consumer() {
+    let mut queue = Fixture::new(true);
+    (
+        queue.state.limits.max_messages,
+        queue.state.limits.drop_oldest,
+    ) = (1, true);
+    let [busy, other] = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    queue.attach(busy, 1, "", 0);
+    queue.send("a", 1);
+    queue.state.purge(other);
+    queue.send("a", 1);
+    assert_eq!(queue.overflow(Overflow::Dropped), [0]);
     assert_eq!(queue.state.totals(queue.now).dropped, 1);
+}
+
+#[test]
+fn expired_messages_leave_without_a_consumer_unless_one_holds_them() {
+    let mut queue = Fixture::new(true);
+    let [present, absent] = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    let later = queue.now + Duration::from_secs(1);
+    for (seq, expires_at) in [(0, Some(later)), (1, None), (2, Some(later))] {
+        let entry = queue.entry(seq);
+        queue.state.restore(IndexEntry {
+            expires_at,
+            ..entry
+        });
+    }
+    let consumer = queue.attach(present, 1, "", 1);
+    assert_eq!(queue.state.expire_messages(queue.now), 0);
+    assert_eq!(queue.state.expire_messages(later), 1);
+    queue.settle(consumer, &[0], Verdict::Done);
+    assert_eq!(queue.state.expire_messages(later), 1);
+    let consumer = queue.attach(absent, 2, "", 9);
+    assert_eq!(queue.receive(consumer), [1]);
+    assert_eq!(queue.state.size().0, 1);
+}
+
+#[test]
+fn resend_is_stored_once_per_key_and_name() {
+    let mut queue = Fixture::new(false);
+    assert!(queue.offer_numbered(1, "p", 5) && !queue.offer_numbered(1, "p", 5));
+    queue.state.fail_appends();
+    queue.state.resume_appends();
+    for number in [5, 7, 6, 3, u64::MAX, 0] {
+        assert!(queue.offer_numbered(1, "p", number));
+        queue.commit();
+        assert!(!queue.offer_numbered(1, "p", number));
+    }
+    let [(_, Some(record))] = &queue.state.take_changes().producers[..] else {
+        panic!("there is one producer");
+    };
+    assert_eq!(
+        record.ranges,
+        [(0, 0), (3, 3), (5, 7), (u64::MAX, u64::MAX)]
+    );
+    assert!(queue.offer_numbered(2, "p", 5) && queue.offer_numbered(1, "q", 5));
+}
+
+#[test]
+fn producer_state_is_bounded_and_one_key_displaces_only_itself() {
+    let mut queue = Fixture::new(false);
+    for number in 0..=MAX_RANGES as u64 {
+        queue.offer_numbered(1, "p", 2 * number);
+    }
+    for name in 0..=MAX_NAMES_PER_KEY {
+        queue.offer_numbered(2, &name.to_string(), 0);
+    }
+    queue.commit();
+    assert!(queue.offer_numbered(1, "p", 0) && !queue.offer_numbered(1, "p", 2));
+    assert!(queue.offer_numbered(2, "0", 0) && !queue.offer_numbered(2, "1", 0));
 }
 
 #[test]
@@ -298,8 +446,9 @@ fn stalled_consumer_that_holds_its_whole_subscription_does_not_stop_the_others()
     queue.send("a", 2);
     assert_eq!(queue.receive(healthy), [2, 3]);
     assert!(queue.receive(stalled).is_empty());
+    assert_eq!(queue.overflow(Overflow::DeadLettered), [2, 3]);
     let info = queue.state.describe(groups[0], queue.now).unwrap();
-    assert_eq!((info.stats.messages, info.stats.dropped), (2, 2));
+    assert_eq!((info.stats.messages, info.stats.dropped), (2, 0));
 }
 
 #[test]
@@ -343,7 +492,9 @@ fn messages_of_a_lost_subscription_wait_for_its_return() {
         if has_other {
             queue.state.subscription_lost();
         }
-        (0..3).for_each(|seq| queue.state.restore(seq, "a", 2, queue.now));
+        for seq in 0..3 {
+            queue.state.restore(queue.entry(seq));
+        }
         assert_eq!(queue.state.restored(), 3);
         let limits = queue.state.limits;
         if let Some(other) = other {

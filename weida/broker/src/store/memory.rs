@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{DeadLetterCause, IndexEntry, QueueStore, StoreFuture, SubscriptionRecord};
+use super::{
+    DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
+};
 use crate::codec::{Codec as _, Message, RawCodec};
 
 /// Maximum number of entries in a page of the index.
@@ -19,6 +21,7 @@ const MAX_DEAD_LETTERS: usize = 1024;
 pub struct MemoryStore {
     messages: Mutex<BTreeMap<u64, Arc<Message>>>,
     subscriptions: Mutex<BTreeMap<u64, SubscriptionRecord>>,
+    producers: Mutex<BTreeMap<u64, ProducerRecord>>,
     dead_letters: Mutex<VecDeque<(Arc<Message>, DeadLetterCause)>>,
 }
 
@@ -33,6 +36,20 @@ fn done<T: Send + 'static>(value: T) -> StoreFuture<'static, T> {
     Box::pin(ready(Ok(value)))
 }
 
+fn save<T: Clone>(
+    records: &Mutex<BTreeMap<u64, T>>,
+    changes: &[(u64, Option<T>)],
+) -> StoreFuture<'static, ()> {
+    let mut records = records.lock();
+    for (id, record) in changes {
+        match record {
+            Some(record) => records.insert(*id, record.clone()),
+            None => records.remove(id),
+        };
+    }
+    done(())
+}
+
 impl QueueStore<Message> for MemoryStore {
     fn is_durable(&self) -> bool {
         false
@@ -45,6 +62,9 @@ impl QueueStore<Message> for MemoryStore {
             topic: message.topic.clone(),
             size: RawCodec::size(message),
             received_at: message.received_at,
+            expires_at: None,
+            subscription: None,
+            producer_sequence: message.sequence.clone(),
         });
         done(entries.take(PAGE_ENTRIES).collect())
     }
@@ -78,22 +98,30 @@ impl QueueStore<Message> for MemoryStore {
         changes: &'a [(u64, Option<SubscriptionRecord>)],
         _sync: bool,
     ) -> StoreFuture<'a, ()> {
-        let mut subscriptions = self.subscriptions.lock();
-        for (id, record) in changes {
-            match record {
-                Some(record) => subscriptions.insert(*id, record.clone()),
-                None => subscriptions.remove(id),
-            };
-        }
-        done(())
+        save(&self.subscriptions, changes)
     }
 
-    fn dead_letter(&self, message: Arc<Message>, cause: DeadLetterCause) -> StoreFuture<'_, ()> {
+    fn producers(&self) -> StoreFuture<'_, Vec<(u64, ProducerRecord)>> {
+        done(self.producers.lock().clone().into_iter().collect())
+    }
+
+    fn save_producers<'a>(
+        &'a self,
+        changes: &'a [(u64, Option<ProducerRecord>)],
+    ) -> StoreFuture<'a, ()> {
+        save(&self.producers, changes)
+    }
+
+    fn dead_letter(
+        &self,
+        messages: Vec<Arc<Message>>,
+        cause: DeadLetterCause,
+        _subscription: Option<u64>,
+    ) -> StoreFuture<'_, ()> {
         let mut dead_letters = self.dead_letters.lock();
-        if dead_letters.len() >= MAX_DEAD_LETTERS {
-            dead_letters.pop_front();
-        }
-        dead_letters.push_back((message, cause));
+        dead_letters.extend(messages.into_iter().map(|message| (message, cause)));
+        let excess = dead_letters.len().saturating_sub(MAX_DEAD_LETTERS);
+        dead_letters.drain(..excess);
         done(())
     }
 }

@@ -46,15 +46,19 @@
 //! there.
 
 mod endpoint;
+mod message;
 mod pubsub;
 mod pushpull;
+mod queue;
 mod reqrep;
 mod runtime;
 mod transfer;
 mod wait;
 
+pub use message::Message;
 pub use pubsub::{FanOut, Publisher, Subscriber};
 pub use pushpull::{Puller, Pusher};
+pub use queue::{QueueConsumer, QueueProducer};
 pub use reqrep::{Replier, Requester};
 pub use runtime::{Binding, Listener, PeerEvents, Runtime};
 pub use transfer::{Delivery, IncomingRequest, IncomingTransfer, OutgoingTransfer, ReplyStream};

@@ -6,7 +6,7 @@ use weida_core::Result;
 
 use super::endpoint::{endpoint, impl_client_methods};
 use super::wait::BlockingExecutor;
-use super::{IncomingTransfer, OutgoingTransfer};
+use super::{IncomingTransfer, Message, OutgoingTransfer};
 use crate::transfer::TransferMeta;
 
 /// A blocking [`weida::Pusher`](crate::Pusher). Clones share the same endpoint.
@@ -91,5 +91,19 @@ impl Puller {
     pub fn recv(&self) -> Result<IncomingTransfer> {
         let transfer = self.wait.run(self.inner.recv())?;
         Ok(IncomingTransfer::new(transfer, &self.wait))
+    }
+
+    /// Receives the next complete message of at most `max_bytes`, to be acknowledged. A timeout
+    /// loses no message.
+    ///
+    /// # Errors
+    ///
+    /// See [`weida::Puller::recv_message`](crate::Puller::recv_message) and the
+    /// [module documentation](super).
+    pub fn recv_message(&self, max_bytes: usize) -> Result<Message> {
+        Ok(Message {
+            inner: self.wait.run(self.inner.recv_message(max_bytes))?,
+            wait: self.wait.clone(),
+        })
     }
 }

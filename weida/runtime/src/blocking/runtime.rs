@@ -8,9 +8,13 @@ use std::time::Duration;
 use weida_core::{Fingerprint, Result};
 
 use super::wait::{BlockingExecutor, ensure_blocking_allowed, park_until};
-use super::{Publisher, Puller, Pusher, Replier, Requester, Subscriber};
+use super::{
+    Publisher, Puller, Pusher, QueueConsumer, QueueProducer, Replier, Requester, Subscriber,
+};
 use crate::tls::{ClientTls, ServerTls};
-use crate::{BindingStats, Drained, LocalBinding, PeerEvent, RuntimeConfig, UnixBinding};
+use crate::{
+    BindingStats, ConsumerOptions, Drained, LocalBinding, PeerEvent, RuntimeConfig, UnixBinding,
+};
 
 /// A blocking [`weida::Runtime`](crate::Runtime).
 ///
@@ -78,6 +82,23 @@ impl Runtime {
     /// Creates a subscriber that connects with `tls`.
     pub fn subscriber(&self, tls: impl Into<ClientTls>) -> Subscriber {
         Subscriber::new(self.as_async().subscriber(tls), &self.wait)
+    }
+
+    /// Creates a producer for a queue that connects with `tls`.
+    pub fn queue_producer(&self, tls: impl Into<ClientTls>) -> QueueProducer {
+        QueueProducer::new(self.as_async().queue_producer(tls), &self.wait)
+    }
+
+    /// Creates a consumer of a queue that connects with `tls`.
+    pub fn queue_consumer(
+        &self,
+        tls: impl Into<ClientTls>,
+        options: ConsumerOptions,
+    ) -> QueueConsumer {
+        QueueConsumer {
+            inner: self.as_async().queue_consumer(tls, options),
+            wait: self.wait.clone(),
+        }
     }
 
     /// Closes all connections without draining; see

@@ -126,6 +126,8 @@ struct Inner {
     /// Whether both sides listed the same application-defined capability code
     /// (`RuntimeConfig::private_capability`) in their HELLO.
     shares_capability: AtomicBool,
+    /// Whether a queue consumer has subscribed on this connection.
+    has_queue_consumer: AtomicBool,
     phase: watch::Sender<ConnectionPhase>,
     local_close: OnceLock<LocalClose>,
     read_limits: ReadLimits,
@@ -154,6 +156,7 @@ impl Connection {
             latest_segments: OnceLock::new(),
             hello_sent: AtomicBool::new(false),
             shares_capability: AtomicBool::new(false),
+            has_queue_consumer: AtomicBool::new(false),
             phase: watch::Sender::new(ConnectionPhase::Handshake),
             local_close: OnceLock::new(),
             read_limits: ReadLimits::new(limits),
@@ -240,6 +243,16 @@ impl Connection {
         self.0.shares_capability.load(Ordering::Acquire)
     }
 
+    /// Returns whether one-way streams are dispatched in the order in which the peer opened them.
+    pub(crate) fn keeps_stream_order(&self) -> bool {
+        self.shares_capability() || self.0.has_queue_consumer.load(Ordering::Acquire)
+    }
+
+    /// Keeps the order of streams from now on, because a queue sends its messages in order.
+    pub(crate) fn set_queue_consumer(&self) {
+        self.0.has_queue_consumer.store(true, Ordering::Release);
+    }
+
     /// Fails with [`Error::Unsupported`] if `needed` is set and the peer did not list this
     /// runtime's capability code.
     pub(crate) fn check_capability(&self, needed: bool) -> Result<()> {
@@ -321,6 +334,14 @@ impl Connection {
     /// Stores a finished stream so that a drain can wait for its receipt.
     pub(crate) fn track_receipt(&self, stream: SendHalf) {
         self.0.receipts.lock().push(stream);
+    }
+
+    /// Waits until the streams that are tracked now have been acknowledged or have failed.
+    pub(crate) async fn wait_for_receipts(&self) {
+        let receipts = self.0.receipts.lock().watch();
+        for receipt in receipts {
+            receipt.await;
+        }
     }
 
     /// Removes and returns the unacknowledged streams, and the number evicted earlier.

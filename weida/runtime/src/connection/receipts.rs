@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 use std::task::Poll;
 
+use futures_util::FutureExt as _;
+
 use crate::exec::poll_once;
 use crate::link::SendHalf;
 
@@ -59,6 +61,12 @@ impl PendingReceipts {
     pub(crate) fn any_pending(&self) -> bool {
         let mut streams = self.streams.iter();
         streams.any(|stream| poll_once(stream.acknowledged()).is_pending())
+    }
+
+    /// Returns a future for each stream, which completes when it is acknowledged or has failed.
+    pub(crate) fn watch(&self) -> Vec<impl Future<Output = ()> + Send + use<>> {
+        let streams = self.streams.iter();
+        Vec::from_iter(streams.map(|stream| stream.acknowledged().map(drop)))
     }
 
     /// Removes and returns the unacknowledged streams, and the number evicted earlier.

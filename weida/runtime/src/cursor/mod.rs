@@ -23,6 +23,7 @@ mod tests;
 pub use cursors::Cursors;
 pub(crate) use incoming::handle_stream;
 pub use outgoing::Reporter;
+pub(crate) use report_stream::ReportReceipt;
 pub(crate) use requests::RequestedReport;
 
 /// The report level at which a receiver reports why it rejected a transfer.

@@ -10,7 +10,7 @@ use weida_core::{CursorLevel, Error, ReportMode, Result, codes};
 use weida_protocol::{CursorRecord, varint};
 
 use super::REFUSED_LEVEL;
-use super::report_stream::ReportStream;
+use super::report_stream::{ReportReceipt, ReportStream};
 use crate::connection::Connection;
 
 /// Reports progress on an incoming transfer to its sender.
@@ -138,6 +138,13 @@ impl Reporter {
     ///
     /// Dropping the future abandons the report.
     pub async fn finish(mut self) -> Result<()> {
+        self.end(false).await;
+        Ok(())
+    }
+
+    /// Like [`finish`](Self::finish). Returns the report's receipt if it `needs_receipt` and the
+    /// report was sent.
+    pub(crate) async fn end(&mut self, needs_receipt: bool) -> Option<ReportReceipt> {
         let now = self.connection.exec().now();
         self.push_records(now, LevelProgress::has_advanced);
         let Self {
@@ -145,7 +152,7 @@ impl Reporter {
             stream,
             levels,
             ..
-        } = &mut self;
+        } = self;
         let exec = connection.exec();
         let limit = connection.limits().header_timeout();
         let mut guard = CloseOnAbandon(levels.contains(&REFUSED_LEVEL).then_some(&*connection));
@@ -155,12 +162,13 @@ impl Reporter {
         if flushed.is_some() {
             guard.0 = None;
         }
-        if matches!(flushed, Some(Ok(()))) {
-            stream.finish(connection);
-        } else {
+        if !matches!(flushed, Some(Ok(()))) {
             stream.abandon(connection);
+            return None;
         }
-        Ok(())
+        let receipt = needs_receipt.then(|| stream.receipt()).flatten();
+        stream.finish(connection);
+        receipt
     }
 
     /// Writes due records without waiting. At most one record per level stays buffered for the next

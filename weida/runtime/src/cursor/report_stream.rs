@@ -14,7 +14,7 @@ use weida_protocol::{CursorHeader, CursorRecord, EncodeError, FrameKind, encode_
 
 use crate::connection::{Connection, EncodedHead};
 use crate::exec::poll_once;
-use crate::link::SendHalf;
+use crate::link::{SendError, SendHalf};
 
 /// The stream of one report and its unsent bytes.
 ///
@@ -31,6 +31,9 @@ pub(super) struct ReportStream {
     /// Time since which the stream has made no progress.
     stalled: Option<Instant>,
 }
+
+/// Completes when the peer's transport has the whole report, or the stream has failed.
+pub(crate) type ReportReceipt = Pin<Box<dyn Future<Output = Result<(), SendError>> + Send>>;
 
 type OpenFuture = Pin<Box<dyn Future<Output = Result<SendHalf>> + Send>>;
 
@@ -138,6 +141,14 @@ impl ReportStream {
     /// Returns when the current stall began, starting it at `now` if necessary.
     pub(super) fn stalled_since(&mut self, now: Instant) -> Instant {
         *self.stalled.get_or_insert(now)
+    }
+
+    /// Returns the transport receipt of an open stream.
+    pub(super) fn receipt(&self) -> Option<ReportReceipt> {
+        let State::Open(stream) = &self.state else {
+            return None;
+        };
+        Some(Box::pin(stream.acknowledged()))
     }
 
     /// Finishes a flushed report and tracks its receipt for a drain.

@@ -192,7 +192,7 @@ async fn accept(
             }
         }
         backlog.add(pending, scope).await;
-        if connection.shares_capability() {
+        if connection.keeps_stream_order() {
             wait_for_dispatch(connection, quic).await;
         }
         if let (Some(_), Some(error)) = (&uni_error, &bi_error) {

@@ -121,4 +121,14 @@ pub struct CreditGrant {
     pub filter: String,
     /// The cumulative number of messages that the consumer accepts. The highest grant applies.
     pub limit: u64,
+    /// The consumer's [instance name](crate::ConsumerOptions::instance). It is not authenticated,
+    /// so it has a meaning only together with the peer's key.
+    pub instance: Option<String>,
+    /// Whether the consumer was replaced by another one, and must not replace that in turn.
+    pub is_standby: bool,
+}
+
+impl CreditGrant {
+    /// Maximum length of [`instance`](Self::instance), in bytes.
+    pub const MAX_INSTANCE_BYTES: usize = 128;
 }

@@ -169,6 +169,10 @@ fn credit(connection: &ServedConnection, header: &CreditHeader<'_>) -> Option<Ev
         id: connection.id().into(),
         filter: header.filter.to_owned(),
         limit: header.limit,
+        instance: (header.instance)
+            .filter(|name| name.len() <= CreditGrant::MAX_INSTANCE_BYTES)
+            .map(str::to_owned),
+        is_standby: header.is_standby,
     };
     Some((queue, Incoming::Credit(grant)))
 }

@@ -10,9 +10,9 @@
 //! - The connection uses sequence numbers. Streams that arrive before HELLO wait in the dispatch
 //!   queue (`order.rs`). After HELLO, the sequencer is notified of each incomplete head instead
 //!   (see `IncompleteHeadGuard`).
-//! - Both peers listed the same `RuntimeConfig::private_capability` code, which requires dispatch
-//!   in the order in which the streams were opened. Every stream that cannot be dispatched inline
-//!   waits in the dispatch queue.
+//! - Both peers listed the same `RuntimeConfig::private_capability` code, or a queue consumer uses
+//!   the connection. Both require dispatch in the order in which the streams were opened. Every
+//!   stream that cannot be dispatched inline waits in the dispatch queue.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -94,7 +94,7 @@ impl InboundStream {
         // A shared capability code requires strict dispatch order. Before HELLO, assume that the
         // peer lists the code too. Exchanges are never ordered.
         let needs_strict_order = match hello_done {
-            true => connection.shares_capability(),
+            true => connection.keeps_stream_order(),
             false => connection.shared().config.private_capability.is_some(),
         };
         let order_matters =
@@ -279,10 +279,10 @@ impl InboundStream {
 /// Returns how long a frame head may take to arrive.
 ///
 /// If a stream is stopped before its head was read, no progress report is sent for it, although its
-/// sender may already have the transport receipt. A peer that listed the same capability code would
-/// wait for that report forever, so only the connection's idle timeout applies to such a peer.
+/// sender may already have the transport receipt. A queue, or a peer that listed the same
+/// capability code, would wait for that report forever, so only the idle timeout applies to it.
 fn head_timeout(connection: &ServedConnection) -> Duration {
-    match connection.shares_capability() {
+    match connection.keeps_stream_order() {
         true => Duration::from_secs(u32::MAX.into()),
         false => connection.limits().header_timeout(),
     }

@@ -5,9 +5,9 @@
 //! becomes its starting point. These streams therefore form a queue, and later streams join it
 //! until it is empty.
 //!
-//! If both peers listed the same `RuntimeConfig::private_capability` code, a later stream with an
-//! incomplete header also joins the queue, so that streams are dispatched in the order in which
-//! they were opened.
+//! If both peers listed the same `RuntimeConfig::private_capability` code, or a queue consumer uses
+//! the connection, a later stream with an incomplete header also joins the queue, so that streams
+//! are dispatched in the order in which they were opened.
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};

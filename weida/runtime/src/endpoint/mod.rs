@@ -26,7 +26,8 @@ mod survey;
 
 pub use bus::BusDrops;
 pub use queue_client::{
-    Acker, ConsumerOptions, QueueConsumer, QueueMessage, QueueProducer, SUBSCRIPTION_CONTENT_TYPE,
+    ConsumerOptions, DELETE_SUBSCRIPTION_CONTENT_TYPE, QueueConsumer, QueueProducer,
+    SUBSCRIPTION_CONTENT_TYPE,
 };
 pub use survey::SurveyRun;
 

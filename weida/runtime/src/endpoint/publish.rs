@@ -129,7 +129,7 @@ impl Publisher {
 
     /// Like [`Publisher::publish`], with metadata. Also returns the number of dropped copies.
     ///
-    /// Every copy carries the content type, trace context and extensions of `meta`, and
+    /// Every copy carries the content type, producer, trace and extensions of `meta`, and
     /// `needs_capability` applies. Other fields are ignored.
     ///
     /// # Errors
@@ -145,6 +145,7 @@ impl Publisher {
             trace: meta.trace,
             tracestate: meta.tracestate(),
             content_type: meta.content_type.as_deref(),
+            producer: meta.producer.map(|key| *key.as_bytes()),
             extensions: meta.extensions.as_extensions(),
             needs_capability: meta.needs_capability,
         };

@@ -8,14 +8,17 @@
 //! ```
 
 mod consumer;
-mod message;
+mod instance;
 mod producer;
 mod session;
 
 pub use consumer::{ConsumerOptions, QueueConsumer};
-pub use message::{Acker, QueueMessage};
 pub use producer::QueueProducer;
 
 /// The content type of a request that registers a durable subscription. The request's payload is
 /// the subscription's name, and its topic is the filter. The reply's payload is the queue's path.
 pub const SUBSCRIPTION_CONTENT_TYPE: &str = "application/vnd.weida.subscription";
+
+/// The content type of a request that deletes a durable subscription. The request's payload is the
+/// subscription's name, and the reply is empty.
+pub const DELETE_SUBSCRIPTION_CONTENT_TYPE: &str = "application/vnd.weida.subscription-delete";

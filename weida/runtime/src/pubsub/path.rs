@@ -72,6 +72,7 @@ pub(crate) struct PublishMeta<'a> {
     /// Set only together with `trace`.
     pub(crate) tracestate: Option<&'a str>,
     pub(crate) content_type: Option<&'a str>,
+    pub(crate) producer: Option<[u8; 32]>,
     pub(crate) extensions: Extensions<'a>,
     /// Whether only subscribers that listed this runtime's `RuntimeConfig::private_capability` code
     /// get a copy.
@@ -442,6 +443,7 @@ impl PathSubscriptions {
             traceparent: trace.as_deref(),
             tracestate: meta.tracestate,
             sequence,
+            producer: meta.producer,
             extensions: meta.extensions,
             ..DataHeader::addressed(&self.name)
         };

@@ -2,7 +2,8 @@
 
 use rand::Rng as _;
 use weida_core::{
-    Acknowledgement, CursorLevel, Error, PeerIdentity, ReportMode, Result, TraceContext,
+    Acknowledgement, CursorLevel, Error, Fingerprint, PeerIdentity, ReportMode, Result,
+    TraceContext,
 };
 use weida_protocol::{DataHeader, ExtensionValue, ExtensionsBuf};
 
@@ -30,6 +31,10 @@ pub struct TransferMeta {
     pub report: Vec<CursorLevel>,
     /// How often the receiver should report.
     pub report_mode: ReportMode,
+    /// For a relay: the key that the message's sender has proved to it. The receiver reads it with
+    /// [`IncomingMeta::producer()`]. With negotiated ordering, the receiver tracks sequence numbers
+    /// per producer, so do not combine the two.
+    pub producer: Option<Fingerprint>,
     /// Application-defined header fields, with keys of 64 and above.
     pub extensions: ExtensionsBuf,
     /// Sends the transfer only to a peer that listed the same
@@ -116,6 +121,7 @@ impl TransferMeta {
             && self.trace.is_none()
             && self.topic.is_none()
             && self.achieved.is_none()
+            && self.producer.is_none()
             && self.report.is_empty()
             && self.extensions.as_extensions().is_empty()
     }
@@ -160,6 +166,7 @@ impl TransferMeta {
             tracestate,
             topic: self.topic.as_deref(),
             achieved: self.achieved,
+            producer: self.producer.map(|key| *key.as_bytes()),
             report_id: report.id(),
             report: self.report.clone(),
             report_mode: self.report_mode,
@@ -207,6 +214,7 @@ pub struct IncomingMeta {
     pub segment: Option<u64>,
     /// Segment layer; `Some` exactly when `segment` is.
     pub layer: Option<u8>,
+    pub(super) producer: Option<[u8; 32]>,
     extensions: ExtensionsBuf,
 }
 
@@ -233,6 +241,7 @@ impl IncomingMeta {
             report_id: header.report_id,
             segment: header.segment,
             layer: header.segment.map(|_| header.layer),
+            producer: header.producer,
             // Values of unsupported types are skipped like unknown keys.
             extensions: header.extensions.into(),
         }

@@ -6,14 +6,20 @@
 
 mod delivery;
 mod exchange;
+pub mod extension_keys;
 mod failure;
 mod incoming;
+mod message;
 mod meta;
+mod origin;
 mod outgoing;
 
 pub use delivery::Delivery;
 pub use exchange::{IncomingRequest, ReplyStream};
 pub use failure::TransferFailure;
 pub use incoming::IncomingTransfer;
+pub(crate) use message::AckListener;
+pub use message::{Acker, Message};
 pub use meta::{Gap, IncomingMeta, TransferMeta, new_trace};
+pub use origin::{Claim, ClientId, ForwardedKey, Principal};
 pub use outgoing::OutgoingTransfer;

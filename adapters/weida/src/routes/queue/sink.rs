@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::Unroutable;
+use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
 use weida_bridge::{
     Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
-use weida_broker::{OfferError, PendingCommits};
+use weida_broker::{OfferError, PendingCommits, QueueKind};
 
 use super::{Queue, QueueLease};
 use crate::errors::SendFailure;
+use crate::routes::origin::keep_topic;
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::destination_topic;
 
@@ -105,23 +107,30 @@ impl QueueSink {
     ) -> Result<Arc<Envelope>, SendFailure> {
         // A replayed dead letter of this queue already has that topic.
         let origin = envelope.headers.get(QUEUE_HEADER);
-        let topic = match origin == Some(queue.path()) {
+        let is_replay = origin == Some(queue.path());
+        let topic = match is_replay {
             true => envelope.topic.as_str().to_owned(),
             false => destination_topic(self.route.spec(), envelope)?,
         };
         let is_unchanged = envelope.topic.syntax() == &WEIDA
             && envelope.topic.as_str() == topic
             && origin.is_none()
+            && envelope.headers.get(SUBSCRIPTION_HEADER).is_none()
             && envelope.original.parts().is_none()
             && envelope.dead_letter.is_none();
         if is_unchanged {
             return Ok(Arc::clone(envelope));
         }
         let mut envelope = Envelope::clone(envelope);
+        keep_topic(&mut envelope, &topic);
         envelope.topic = Topic::new(&WEIDA, topic);
         envelope.original = Original::Unavailable;
-        if origin.is_some() {
-            envelope.headers.retain(|name, _| name != QUEUE_HEADER);
+        // A replay goes only to the subscription that gave the message up, if that is at this path.
+        let keeps_subscription = is_replay && queue.kind() == QueueKind::Subscriptions;
+        let is_stale =
+            |name: &str| name == QUEUE_HEADER || name == SUBSCRIPTION_HEADER && !keeps_subscription;
+        if envelope.headers.iter().any(|(name, _)| is_stale(name)) {
+            envelope.headers.retain(|name, _| !is_stale(name));
         }
         // The store does not keep these details of a forwarded dead letter, except as headers.
         if let Some(info) = envelope.dead_letter.take() {

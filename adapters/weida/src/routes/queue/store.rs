@@ -3,27 +3,72 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::Serialize;
 use weida_bridge::adapter::QueueStorage;
-use weida_bridge::engine::{Rows, StoreUnavailable};
+use weida_bridge::engine::{DeadLetterTarget, Rows, StoreUnavailable};
+use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
 use weida_bridge::store::{Batch, record};
 use weida_bridge::{Ack, DropCause, Envelope, Original, Outcome};
-use weida_broker::{DeadLetterCause, IndexEntry, QueueStore, StoreFuture, SubscriptionRecord};
+use weida_broker::{
+    DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
+};
 
 use super::sink::QUEUE_HEADER;
 use crate::errors::SendFailure;
 use crate::routes::headers::gateway_required_failure;
+use crate::routes::origin::{SEQUENCE_HEADER, parse_sequence, parse_subscription};
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::shorten;
 
-/// The format version of a stored [`SubscriptionRecord`].
+/// The format version of a stored [`SubscriptionRecord`] or [`ProducerRecord`].
 const VERSION: u8 = 1;
 
 /// The gateway's store, scoped to one queue.
 pub(super) struct GatewayStore {
     pub(super) path: Arc<str>,
     pub(super) storage: Box<dyn QueueStorage>,
-    /// The routes that fill the queue. The first one keeps its dead letters.
+    /// The routes that fill the queue. The first that stores dead letters keeps those of the queue.
     pub(super) routes: Mutex<Vec<Arc<WeidaRoute>>>,
+}
+
+impl GatewayStore {
+    fn save<T: Serialize>(&self, changes: &[(u64, Option<T>)], sync: bool) -> StoreFuture<'_, ()> {
+        // Consumers must be able to record their progress while they empty a full store.
+        let mut batch = Batch::new().with_reserve();
+        if !sync {
+            batch = batch.with_deferred_sync();
+        }
+        for (id, row) in changes {
+            let key = self.storage.record_key(*id);
+            batch = match row {
+                Some(row) => batch.put(key.clone(), record::encode(&key, VERSION, row)),
+                None => batch.delete(key),
+            };
+        }
+        Box::pin(async { Ok(self.storage.write_records(batch).await?) })
+    }
+
+    /// Returns the route that keeps the queue's dead letters. Another route's choice to discard its
+    /// own, or to stop at one, is not meant for these.
+    fn dead_letter_route(&self) -> Option<Arc<WeidaRoute>> {
+        let routes = self.routes.lock();
+        let storing = routes.iter().find(|route| stores(route));
+        storing.or_else(|| routes.first()).cloned()
+    }
+
+    /// Turns a stored message into a dead letter that is replayed as it is.
+    fn mark(&self, envelope: &mut Envelope, subscription: Option<u64>) {
+        (envelope.at_most_once, envelope.redeliverable) = (false, true);
+        envelope.original = Original::Unavailable;
+        // With its number, the replay would count as a resend.
+        let headers = &mut envelope.headers;
+        headers.retain(|name, _| name != SEQUENCE_HEADER && name != SUBSCRIPTION_HEADER);
+        // At the size limit, the message's own headers take precedence.
+        let _: Result<(), _> = headers.push(QUEUE_HEADER, &*self.path);
+        if let Some(id) = subscription {
+            let _: Result<(), _> = headers.push(SUBSCRIPTION_HEADER, format!("/{id:016x}"));
+        }
+    }
 }
 
 impl QueueStore<Envelope> for GatewayStore {
@@ -34,11 +79,20 @@ impl QueueStore<Envelope> for GatewayStore {
     fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>> {
         Box::pin(async move {
             let page = self.storage.index(from).await?;
-            let entries = page.into_iter().map(|message| IndexEntry {
-                seq: message.seq,
-                topic: shorten(&message.topic).into_owned(),
-                size: u32::try_from(message.size).unwrap_or(u32::MAX),
-                received_at: message.received_at,
+            let entries = page.into_iter().map(|message| {
+                let header = |wanted: &str| {
+                    let mut headers = message.headers.iter();
+                    headers.find_map(|(name, value)| (name == wanted).then_some(value.as_str()))
+                };
+                IndexEntry {
+                    seq: message.seq,
+                    topic: shorten(&message.topic).into_owned(),
+                    size: u32::try_from(message.size).unwrap_or(u32::MAX),
+                    received_at: message.received_at,
+                    expires_at: message.expires_at,
+                    subscription: header(SUBSCRIPTION_HEADER).and_then(parse_subscription),
+                    producer_sequence: header(SEQUENCE_HEADER).and_then(parse_sequence),
+                }
             });
             Ok(entries.collect())
         })
@@ -83,42 +137,57 @@ impl QueueStore<Envelope> for GatewayStore {
         changes: &'a [(u64, Option<SubscriptionRecord>)],
         sync: bool,
     ) -> StoreFuture<'a, ()> {
-        // Consumers must be able to record their progress while they empty a full store.
-        let mut batch = Batch::new().with_reserve();
-        if !sync {
-            batch = batch.with_deferred_sync();
-        }
-        for (id, row) in changes {
-            let key = self.storage.record_key(*id);
-            batch = match row {
-                Some(row) => batch.put(key.clone(), record::encode(&key, VERSION, row)),
-                None => batch.delete(key),
-            };
-        }
-        Box::pin(async { Ok(self.storage.write_records(batch).await?) })
+        self.save(changes, sync)
     }
 
-    fn dead_letter(&self, envelope: Arc<Envelope>, cause: DeadLetterCause) -> StoreFuture<'_, ()> {
+    fn producers(&self) -> StoreFuture<'_, Vec<(u64, ProducerRecord)>> {
+        Box::pin(async {
+            let mut producers = Vec::new();
+            self.storage
+                .read_records(&mut |id, key, value| {
+                    producers.push((id, record::decode(key, VERSION, value)?));
+                    Ok(())
+                })
+                .await?;
+            Ok(producers)
+        })
+    }
+
+    fn save_producers<'a>(
+        &'a self,
+        changes: &'a [(u64, Option<ProducerRecord>)],
+    ) -> StoreFuture<'a, ()> {
+        self.save(changes, false)
+    }
+
+    fn dead_letter(
+        &self,
+        messages: Vec<Arc<Envelope>>,
+        cause: DeadLetterCause,
+        subscription: Option<u64>,
+    ) -> StoreFuture<'_, ()> {
         Box::pin(async move {
-            let route = self.routes.lock().first().cloned();
-            let (mut source, mut acks) =
-                (route.ok_or(StoreUnavailable)?.replay_source(), Vec::new());
-            let (cause, reason) = describe(cause, &envelope);
-            let mut envelope = Arc::unwrap_or_clone(envelope);
-            (envelope.at_most_once, envelope.redeliverable) = (false, true);
-            // The message arrived at the queue in this form, so a replay must not change it.
-            envelope.original = Original::Unavailable;
-            // At the size limit, the message's own headers take precedence.
-            let _: Result<(), _> = envelope.headers.push(QUEUE_HEADER, &*self.path);
-            source.reject(Some(0), envelope, cause, format!("{}: {reason}", self.path));
+            let route = self.dead_letter_route().ok_or(StoreUnavailable)?;
+            let (mut source, mut acks) = (route.replay_source(), Vec::new());
+            for (tag, envelope) in (0..).zip(messages) {
+                let (cause, reason) = describe(cause, &envelope);
+                let mut envelope = Arc::unwrap_or_clone(envelope);
+                self.mark(&mut envelope, subscription);
+                source.reject(
+                    Some(tag),
+                    envelope,
+                    cause,
+                    format!("{}: {reason}", self.path),
+                );
+            }
             while source.outstanding() > 0 {
                 source.acks(&mut acks).await;
             }
-            let is_kept = |ack: &Ack| {
-                matches!(
-                    ack.outcome,
-                    Outcome::Unavailable | Outcome::Dropped(DropCause::StoreFull)
-                )
+            // Only a route that does not store dead letters may drop one.
+            let is_kept = |ack: &Ack| match ack.outcome {
+                Outcome::DeadLettered(_) => false,
+                Outcome::Dropped(cause) => cause == DropCause::Shutdown || stores(&route),
+                _ => true,
             };
             match acks.iter().any(is_kept) {
                 true => Err(StoreUnavailable.into()),
@@ -132,11 +201,19 @@ impl QueueStore<Envelope> for GatewayStore {
     }
 }
 
+/// Returns whether a route stores the dead letters of a queue.
+fn stores(route: &WeidaRoute) -> bool {
+    let target = route.settings().dead_letter;
+    matches!(target, DeadLetterTarget::Store | DeadLetterTarget::Source)
+}
+
 /// Returns the cause and the reason that a route records with a dead letter.
 fn describe(cause: DeadLetterCause, envelope: &Envelope) -> (DropCause, String) {
     let failure = match cause {
         DeadLetterCause::Rejected(code) => SendFailure::from_code(code),
         DeadLetterCause::Unencodable => gateway_required_failure(envelope),
+        // The dead-letter queue recognizes overflow by this cause, and evicts it first.
+        DeadLetterCause::SubscriptionFull => return (DropCause::StoreFull, cause.to_string()),
         DeadLetterCause::Requeued(_) | DeadLetterCause::ConnectionsLost(_) => {
             return (DropCause::AttemptsExhausted, cause.to_string());
         }

@@ -169,7 +169,7 @@ impl QueueSource {
             // Only the queue has the whole message, so its own dead letters are the better place.
             Some(error) if acker.can_reject() => {
                 self.source.discard(0, &Outcome::Dropped(error.cause()));
-                acker.reject();
+                drop(acker.reject());
             }
             Some(error) => {
                 let bytes = received.transfer.meta().content_len;
@@ -194,10 +194,10 @@ impl QueueSource {
             match ack.action {
                 AckAction::Requeue => acker.release(),
                 AckAction::Reject if acker.can_reject() && ack.outcome != Outcome::Expired => {
-                    acker.reject();
+                    drop(acker.reject());
                 }
                 // A queue without dead letters would deliver a rejected message forever.
-                AckAction::Acknowledge | AckAction::Reject => acker.ack(bytes),
+                AckAction::Acknowledge | AckAction::Reject => acker.ack_pipelined(bytes),
             }
         }
     }

@@ -152,6 +152,13 @@ pub(crate) struct RequestArgs {
     /// Content type of the request.
     #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
     pub(crate) content_type: Option<String>,
+    /// Name of this producer. A queue stores a message with the same key, name and `--sequence`
+    /// only once, so it is safe to send it again.
+    #[arg(long, value_name = "NAME", requires_all = ["identity", "sequence"], value_parser = max_len(128))]
+    pub(crate) producer: Option<String>,
+    /// Number of the message among those of `--producer`.
+    #[arg(long, value_name = "N", requires = "producer")]
+    pub(crate) sequence: Option<u64>,
     /// Address of the replier.
     pub(crate) url: String,
     /// File to send. Reads stdin if omitted or `-`.
@@ -188,6 +195,13 @@ pub(crate) struct ConsumeArgs {
     /// `--identity`.
     #[arg(long, requires = "identity")]
     pub(crate) name: Option<String>,
+    /// Delete the durable subscription `--name` with its messages, and exit.
+    #[arg(long, requires = "name", conflicts_with = "count")]
+    pub(crate) delete: bool,
+    /// Name of this worker among those with the same key. When it restarts, even on another
+    /// machine, it gets its unacknowledged messages at once.
+    #[arg(long, value_name = "NAME", requires = "identity", value_parser = max_len(128))]
+    pub(crate) instance: Option<String>,
     /// Topic filter, such as `plant.*.temp`. Matches all topics by default.
     #[arg(long, default_value = "")]
     pub(crate) filter: String,

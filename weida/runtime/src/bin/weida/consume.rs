@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida::{ConsumerOptions, Error, QueueConsumer, QueueMessage};
+use weida::{ConsumerOptions, Error, Message, QueueConsumer};
 
 use crate::args::{ConsumeArgs, Framing};
 use crate::client;
@@ -31,6 +31,7 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     let mut options = ConsumerOptions {
         filter: args.filter.clone(),
         durable_name: args.name.clone(),
+        instance: args.instance.clone(),
         max_message_bytes: args.max_bytes,
         ..ConsumerOptions::default()
     };
@@ -41,6 +42,11 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     let consumer = runtime.queue_consumer(client::tls_config(&args.dial)?, options);
     let mut events = consumer.events();
     client::dial(&args.dial, &args.url, consumer.connect(&args.url)).await?;
+    if args.delete {
+        let deleted = consumer.delete_subscription().await;
+        client::finish(runtime).await;
+        return deleted.map_err(|error| CliError::weida(&args.url, &error));
+    }
     if !args.dial.json {
         status!("subscribed");
     }
@@ -68,7 +74,7 @@ async fn consume(args: &ConsumeArgs, consumer: &QueueConsumer) -> Result<(), Cli
             Ok(Ok(message)) => {
                 let written = print(args, &message, &mut out).await;
                 written.map_err(CliError::stdout)?;
-                message.ack();
+                message.ack_pipelined();
                 printed += 1;
             }
             Ok(Err(Error::LimitExceeded(None))) => status!(
@@ -87,13 +93,16 @@ async fn consume(args: &ConsumeArgs, consumer: &QueueConsumer) -> Result<(), Cli
 
 async fn print(
     args: &ConsumeArgs,
-    message: &QueueMessage,
+    message: &Message,
     out: &mut tokio::io::Stdout,
 ) -> std::io::Result<()> {
     if args.dial.json {
         let line = json_line(message.meta(), message.payload().to_vec());
         framing::write(Framing::Raw, &mut line.as_bytes(), out, usize::MAX).await?;
         return Ok(());
+    }
+    if let missed @ 1.. = message.meta().missed() {
+        status!("missed {missed} messages; see the gateway's dead letters");
     }
     if let Some(topic) = message.meta().topic.as_deref() {
         status!("{}", Escaped(topic));

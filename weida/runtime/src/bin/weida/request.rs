@@ -30,11 +30,14 @@ pub(crate) async fn run(args: &RequestArgs) -> Result<(), CliError> {
     client::dial(&args.dial, &args.url, requester.connect(&args.url)).await?;
 
     let failed = |error: Error| CliError::weida(&args.url, &error);
-    let meta = transfer_meta(
+    let mut meta = transfer_meta(
         args.topic.as_deref(),
         args.content_type.as_deref(),
         source.len(),
     );
+    if let Some((name, number)) = args.producer.as_ref().zip(args.sequence) {
+        meta = meta.with_producer_sequence(name, number).map_err(failed)?;
+    }
     let (mut transfer, reply) = requester.open(meta).await.map_err(failed)?;
 
     let sending = async {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
-use weida::{IncomingMeta, IncomingTransfer, PeerIdentity, Subscriber};
+use weida::{ForwardedKey, IncomingMeta, IncomingTransfer, PeerIdentity, Subscriber};
 
 use crate::args::SubArgs;
 use crate::body::read_bounded;
@@ -158,11 +158,43 @@ pub(crate) fn json_line(meta: &IncomingMeta, payload: Vec<u8>) -> String {
         "content_type": meta.content_type,
         "peer": meta.peer.as_ref().map(peer_text),
     });
+    add_origin(&mut line, meta);
     match String::from_utf8(payload) {
         Ok(text) => line["payload"] = text.into(),
         Err(error) => line["payload_hex"] = hex(error.as_bytes()).into(),
     }
     format!("{line}\n")
+}
+
+/// Adds the fields that a gateway or queue has set.
+fn add_origin(line: &mut serde_json::Value, meta: &IncomingMeta) {
+    let claim = |field: &str, value: String, relays: &[ForwardedKey]| {
+        let relays = relays.iter().map(ToString::to_string);
+        let peers = Vec::from_iter(relays.chain(meta.peer.as_ref().map(peer_text)));
+        serde_json::json!({ field: value, "vouched_by": peers })
+    };
+    if meta.original_topic() != meta.topic.as_deref() {
+        line["original_topic"] = meta.original_topic().into();
+    }
+    if meta.headers().next().is_some() {
+        let pairs = meta.headers().map(|(name, value)| vec![name, value]);
+        line["headers"] = pairs.collect();
+    }
+    if let Some(name) = meta.principal() {
+        line["principal"] = claim("name", name.unverified().to_string(), name.relays());
+    }
+    if let Some(id) = meta.client_id() {
+        line["client_id"] = id.unverified().into();
+    }
+    if let Some(key) = meta.producer() {
+        line["producer"] = claim("key", key.unverified().to_string(), key.relays());
+    }
+    if meta.is_redelivery() {
+        line["redelivered"] = true.into();
+    }
+    if meta.missed() > 0 {
+        line["missed"] = meta.missed().into();
+    }
 }
 
 /// Reports a skipped message and returns `false` ("not printed").

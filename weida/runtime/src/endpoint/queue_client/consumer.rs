@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use weida_core::{Error, LossCause, Result};
 
-use super::message::{Acker, QueueMessage};
 use super::session::Sessions;
 use crate::guard::RuntimeGuard;
 use crate::slot::{ConnectionHook, Dialer, impl_client_methods};
 use crate::tls::ClientTls;
-use crate::transfer::IncomingTransfer;
+use crate::transfer::{Acker, IncomingTransfer, Message};
 
 /// The settings of a [`QueueConsumer`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +26,14 @@ pub struct ConsumerOptions {
     /// those sent while it is disconnected. This requires a client identity, because the
     /// subscription belongs to its key.
     pub durable_name: Option<String>,
+    /// The name of this worker among those that consume a queue with the same key, at most 128
+    /// bytes. When it connects, the queue closes an earlier connection with that key and name, and
+    /// redelivers its messages at once instead of after the idle timeout.
+    ///
+    /// On Linux, the default recognizes a process that restarts on the same machine. Set a name if
+    /// a worker can restart elsewhere, such as in a new container. Of two running workers with one
+    /// name, only the later one gets messages.
+    pub instance: Option<String>,
     /// Maximum payload size for [`QueueConsumer::recv`], in bytes. Defaults to 64 MiB.
     pub max_message_bytes: usize,
 }
@@ -37,6 +44,7 @@ impl Default for ConsumerOptions {
             prefetch: 64,
             filter: String::new(),
             durable_name: None,
+            instance: None,
             max_message_bytes: 64 << 20,
         }
     }
@@ -45,12 +53,13 @@ impl Default for ConsumerOptions {
 /// Receives messages from a queue, which gives each of them to one of its consumers.
 ///
 /// Create one with [`Runtime::queue_consumer`](crate::Runtime::queue_consumer). Delivery is
-/// at-least-once: the queue delivers a message again until a consumer acknowledges it.
+/// at-least-once: the queue delivers a message again until a consumer acknowledges it. Messages
+/// are received in the order in which the queue sent them, even if packets are lost.
 pub struct QueueConsumer {
     dialer: Dialer,
     sessions: Arc<Sessions>,
     /// The message that a cancelled `recv` was reading.
-    partial: tokio::sync::Mutex<Option<QueueMessage>>,
+    partial: tokio::sync::Mutex<Option<Message>>,
     _runtime: Arc<RuntimeGuard>,
 }
 
@@ -60,7 +69,8 @@ impl QueueConsumer {
         tls: ClientTls,
         options: ConsumerOptions,
     ) -> Self {
-        let sessions = Arc::new(Sessions::new(options, runtime.shared.config.endpoint_queue));
+        let capacity = runtime.shared.config.endpoint_queue;
+        let sessions = Arc::new(Sessions::new(options, tls.identity.clone(), capacity));
         let hook = Arc::clone(&sessions) as Arc<dyn ConnectionHook>;
         Self {
             dialer: Dialer::new(&runtime.pool, tls, Some(hook)),
@@ -85,6 +95,7 @@ impl QueueConsumer {
         /// # Errors
         ///
         /// - [`Error::Protocol`] if the filter is invalid.
+        /// - [`Error::LimitExceeded`] if the instance name is too long.
         /// - [`Error::AlreadyRegistered`] if another consumer of this runtime with the same TLS
         ///   configuration is connected to this queue. Share that consumer instead.
         /// - [`Error::Rejected`] if the peer refuses the durable subscription: this endpoint is
@@ -109,17 +120,17 @@ impl QueueConsumer {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub async fn recv(&self) -> Result<QueueMessage> {
+    pub async fn recv(&self) -> Result<Message> {
         let max_bytes = self.sessions.options.max_message_bytes;
         let mut partial = self.partial.lock().await;
         loop {
-            let QueueMessage {
+            let Message {
                 transfer, payload, ..
             } = match &mut *partial {
                 Some(message) => message,
                 empty @ None => {
                     let (transfer, acker) = self.recv_transfer().await?;
-                    empty.insert(QueueMessage {
+                    empty.insert(Message {
                         transfer,
                         payload: Vec::new(),
                         acker,
@@ -131,7 +142,7 @@ impl QueueConsumer {
             match read {
                 Ok(()) => return Ok(message),
                 Err(error @ Error::LimitExceeded(None)) => {
-                    message.reject();
+                    drop(message.reject());
                     return Err(error);
                 }
                 // The transfer was interrupted, and the queue delivers it again.
@@ -182,7 +193,8 @@ impl QueueConsumer {
         }
     }
 
-    /// Unsubscribes, and returns the prefetched messages to the queue. Dropping the consumer does
+    /// Unsubscribes, returns the prefetched messages to the queue, and waits until the queue has
+    /// received all earlier acknowledgements or the connection is lost. Dropping the consumer does
     /// the same in the background. Messages that were received can still be acknowledged.
     ///
     /// # Cancel safety
@@ -193,6 +205,23 @@ impl QueueConsumer {
         drop(self);
         tasks.close();
         tasks.wait().await;
+    }
+
+    /// Closes the consumer, and deletes its durable subscription with all its messages.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Unsupported`] if the consumer has no
+    ///   [`durable_name`](ConsumerOptions::durable_name).
+    /// - [`Error::NotConnected`] if it is not connected.
+    /// - [`Error::Rejected`] if this peer may no longer subscribe at the path.
+    /// - The connection's error, after which the subscription may or may not exist.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the subscription may or may not exist.
+    pub async fn delete_subscription(self) -> Result<()> {
+        self.sessions.delete_subscription().await
     }
 }
 

@@ -51,12 +51,13 @@ impl QueueProducer {
     ///
     /// # Errors
     ///
-    /// - [`Error::Rejected`] if the queue is full, the message is too large, or this peer may not
-    ///   send to the queue.
+    /// - [`Error::Rejected`] if the queue is full, the message is too large, this peer may not send
+    ///   to the queue, or it is anonymous and has numbered the message.
     /// - [`Error::UnknownEndpoint`] if there is no queue at the path.
     /// - [`Error::Unsupported`] if the endpoint at the path is not a queue.
     /// - [`Error::Indeterminate`] or [`Error::NoReply`] if the queue may have the message. Sending
-    ///   it again can cause a duplicate.
+    ///   it again can cause a duplicate, unless it is
+    ///   [numbered](TransferMeta::with_producer_sequence).
     /// - Otherwise the same as [`Peer::open`](crate::Peer::open).
     ///
     /// # Cancel safety

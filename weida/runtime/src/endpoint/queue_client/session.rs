@@ -3,26 +3,27 @@
 //! A queue keeps no subscription and no credit across connections. So on each connection the
 //! consumer registers its durable name, if it has one, subscribes, and counts credit from zero.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_core::{Error, Filter, Result};
+use weida_core::{Error, Filter, Result, codes};
 use weida_protocol::{CreditHeader, FrameKind, SubscriptionHeader};
 
-use super::message::Acker;
-use super::{ConsumerOptions, SUBSCRIPTION_CONTENT_TYPE};
-use crate::connection::{Connection, ConnectionId, EncodedHead, StartError, whole_transfer};
+use super::instance::Instance;
+use super::{ConsumerOptions, DELETE_SUBSCRIPTION_CONTENT_TYPE, SUBSCRIPTION_CONTENT_TYPE};
+use crate::connection::{Connection, EncodedHead, StartError, whole_transfer};
 use crate::cursor::RequestedReport;
-use crate::dispatch::{EndpointHandler, PathRegistration, ServedConnection};
+use crate::dispatch::{CreditGrant, EndpointHandler, PathRegistration, ServedConnection};
+use crate::identity::IdentitySource;
 use crate::queue::EndpointQueue;
 use crate::slot::{ConnectionHook, InstallFuture};
 use crate::stream::send_request;
-use crate::transfer::{IncomingTransfer, TransferMeta};
+use crate::transfer::{AckListener, Acker, IncomingTransfer, TransferMeta};
 
 /// Interval at which unchanged credit is sent again. A peer ignores credit for a path without a
 /// queue, so this starts the deliveries of a queue that is created later.
@@ -31,14 +32,21 @@ const RESTATE_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_PATH_BYTES: usize = 512;
 
 /// The cumulative number of messages that the queue may deliver on one connection.
-pub(super) struct Credit {
+struct Credit {
     limit: AtomicU64,
     raised: Notify,
+    blocked_reports: TaskTracker,
+    /// Stays reserved while the program holds a message, so that no other worker replaces it.
+    instance: Arc<Instance>,
 }
 
-impl Credit {
+impl AckListener for Credit {
+    fn blocked_reports(&self) -> &TaskTracker {
+        &self.blocked_reports
+    }
+
     /// Allows one more message.
-    pub(super) fn add(&self) {
+    fn on_reported(&self) {
         self.limit.fetch_add(1, Ordering::Relaxed);
         self.raised.notify_one();
     }
@@ -52,24 +60,38 @@ pub(super) struct Sessions {
     /// Cancelled when the consumer is dropped.
     pub(super) dropped: CancellationToken,
     has_connected: AtomicBool,
+    /// Whether the queue has closed the connection for another consumer, and has delivered nothing
+    /// since. Replacing that one in turn would never end.
+    is_standby: AtomicBool,
+    identity: Option<IdentitySource>,
+    instance: OnceLock<Arc<Instance>>,
     active: Mutex<Vec<ActiveSession>>,
 }
 
 struct ActiveSession {
-    connection: ConnectionId,
+    connection: Connection,
+    /// The path that was dialed.
+    dialed: String,
     registration: Arc<PathRegistration>,
     credit: Arc<Credit>,
     stop: CancellationToken,
 }
 
 impl Sessions {
-    pub(super) fn new(options: ConsumerOptions, inbox_capacity: usize) -> Self {
+    pub(super) fn new(
+        options: ConsumerOptions,
+        identity: Option<IdentitySource>,
+        inbox_capacity: usize,
+    ) -> Self {
         Self {
             options,
             inbox: Arc::new(EndpointQueue::new(inbox_capacity)),
             tasks: TaskTracker::new(),
             dropped: CancellationToken::new(),
             has_connected: AtomicBool::new(false),
+            is_standby: AtomicBool::new(false),
+            identity,
+            instance: OnceLock::new(),
             active: Mutex::default(),
         }
     }
@@ -77,8 +99,24 @@ impl Sessions {
     pub(super) fn acker(&self, transfer: &IncomingTransfer) -> Acker {
         let active = self.active.lock();
         let mut sessions = active.iter();
-        let session = sessions.find(|session| session.connection == transfer.connection());
-        Acker::new(transfer, session.map(|session| Arc::clone(&session.credit)))
+        let session = sessions.find(|session| session.connection.id() == transfer.connection());
+        if session.is_some() {
+            self.is_standby.store(false, Ordering::Relaxed);
+        }
+        let credit = session.map(|session| Arc::clone(&session.credit) as Arc<dyn AckListener>);
+        Acker::new(transfer, credit)
+    }
+
+    fn instance(&self, connection: &Connection, path: &str) -> Arc<Instance> {
+        Arc::clone(self.instance.get_or_init(|| {
+            let own = self
+                .identity
+                .as_ref()
+                .and_then(|own| own.fingerprint().ok());
+            let queue = connection.peer().and_then(|peer| peer.key());
+            let scope = format!("{own:?} {queue:?} {path} {}", self.options.filter);
+            Arc::new(Instance::new(self.options.instance.as_deref(), &scope))
+        }))
     }
 
     /// Registers the durable subscription `name` at `path`, and returns the path of its queue.
@@ -86,34 +124,74 @@ impl Sessions {
         let meta = TransferMeta::default()
             .with_content_type(SUBSCRIPTION_CONTENT_TYPE)
             .with_topic(&self.options.filter);
-        let head = meta.frame(path, &RequestedReport::None)?;
-        let request = async {
-            let chunks = whole_transfer(head.as_bytes(), name.as_bytes());
-            let reply = match send_request(connection, chunks).await {
-                Ok(sent) => sent.reply().await?,
-                Err(StartError::ConnectionLost) => return Err(connection.loss_error()),
-                Err(StartError::Failed(error)) => return Err(error),
-            };
-            let path = String::from_utf8(reply.collect(MAX_PATH_BYTES).await?).ok();
-            path.filter(|path| weida_core::validate_endpoint_path(path).is_ok())
-                .ok_or(Error::Unsupported)
-        };
-        let limit = connection.limits().header_timeout();
-        match connection.exec().timeout(limit, request).await {
-            None => Err(Error::Transport("the registration got no reply".into())),
+        let path = request(connection, path, meta, name)
+            .await
+            .and_then(|reply| {
+                let path = String::from_utf8(reply).ok();
+                path.filter(|path| weida_core::validate_endpoint_path(path).is_ok())
+                    .ok_or(Error::Unsupported)
+            });
+        match path {
             // A reconnect gives up on most errors, but a restarting peer may accept the name later.
-            Some(Err(error)) if self.has_connected.load(Ordering::Relaxed) => Err(
-                Error::Transport(format!("failed to register the subscription: {error}")),
-            ),
-            Some(result) => result,
+            Err(error) if self.has_connected.load(Ordering::Relaxed) => Err(Error::Transport(
+                format!("failed to register the subscription: {error}"),
+            )),
+            result => result,
         }
     }
+
+    /// Ends all sessions, and deletes the durable subscription on their connections.
+    pub(super) async fn delete_subscription(&self) -> Result<()> {
+        let name = self.options.durable_name.as_deref();
+        let name = name.ok_or(Error::Unsupported)?;
+        let target = |session: &ActiveSession| (session.connection.clone(), session.dialed.clone());
+        let targets = Vec::from_iter(self.active.lock().iter().map(target));
+        self.dropped.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+        for (connection, path) in &targets {
+            let meta = TransferMeta::default().with_content_type(DELETE_SUBSCRIPTION_CONTENT_TYPE);
+            request(connection, path, meta, name).await?;
+        }
+        targets.first().map(drop).ok_or(Error::NotConnected)
+    }
+}
+
+/// Sends a request about the durable subscription `name`, and returns the reply's payload.
+async fn request(
+    connection: &Connection,
+    path: &str,
+    meta: TransferMeta,
+    name: &str,
+) -> Result<Vec<u8>> {
+    let head = meta.frame(path, &RequestedReport::None)?;
+    let request = async {
+        let chunks = whole_transfer(head.as_bytes(), name.as_bytes());
+        match send_request(connection, chunks).await {
+            Ok(sent) => sent.reply().await?.collect(MAX_PATH_BYTES).await,
+            Err(StartError::ConnectionLost) => Err(connection.loss_error()),
+            Err(StartError::Failed(error)) => Err(error),
+        }
+    };
+    let limit = connection.limits().header_timeout();
+    let reply = connection.exec().timeout(limit, request).await;
+    reply.unwrap_or_else(|| Err(Error::Transport("the queue did not reply".into())))
 }
 
 impl ConnectionHook for Sessions {
     fn install<'a>(&'a self, connection: &'a ServedConnection, path: &'a str) -> InstallFuture<'a> {
         Box::pin(async move {
             let filter = self.options.filter.parse::<Filter>()?;
+            let instance = self.instance(connection, path);
+            if instance.name.len() > CreditGrant::MAX_INSTANCE_BYTES {
+                return Err(Error::LimitExceeded(None));
+            }
+            // A reconnect must not register a deleted subscription again.
+            if self.dropped.is_cancelled() {
+                return Err(Error::NotConnected);
+            }
+            connection.set_queue_consumer();
+            let dialed = path.to_owned();
             connection.enable_reverse_streams().await?;
             let path = match &self.options.durable_name {
                 Some(name) => self.register(connection, path, name).await?,
@@ -128,13 +206,17 @@ impl ConnectionHook for Sessions {
                 credit: Arc::new(Credit {
                     limit: AtomicU64::new(self.options.prefetch.max(1).into()),
                     raised: Notify::new(),
+                    blocked_reports: TaskTracker::new(),
+                    instance,
                 }),
+                is_standby: self.is_standby.load(Ordering::Relaxed),
                 stop: self.dropped.child_token(),
                 dropped: self.dropped.clone(),
                 inbox: Arc::clone(&self.inbox),
             };
             self.active.lock().push(ActiveSession {
-                connection: connection.id(),
+                connection: Connection::clone(connection),
+                dialed,
                 registration: Arc::clone(&session.registration),
                 credit: Arc::clone(&session.credit),
                 stop: session.stop.clone(),
@@ -147,8 +229,12 @@ impl ConnectionHook for Sessions {
     }
 
     fn uninstall(&self, connection: &Connection, _path: &str, _live: bool) {
+        let reason = (connection.link().close_cause()).and_then(|cause| cause.peer_reason());
+        if reason.is_some_and(|reason| reason.code() == codes::CANCELED) {
+            self.is_standby.store(true, Ordering::Relaxed);
+        }
         let mut active = self.active.lock();
-        for session in active.extract_if(.., |session| session.connection == connection.id()) {
+        for session in active.extract_if(.., |session| session.connection.is_same(connection)) {
             // The next consumer at this path waits until the task has unsubscribed.
             session.registration.mark_closing();
             session.stop.cancel();
@@ -167,6 +253,7 @@ struct Session {
     registration: Arc<PathRegistration>,
     filter: Filter,
     credit: Arc<Credit>,
+    is_standby: bool,
     stop: CancellationToken,
     dropped: CancellationToken,
     inbox: Arc<EndpointQueue<IncomingTransfer>>,
@@ -191,7 +278,19 @@ impl Session {
         // The closed inbox refuses later deliveries, which also returns them.
         if self.dropped.is_cancelled() {
             for transfer in self.inbox.close() {
-                Acker::new(&transfer, None).release();
+                Acker::new(&transfer, Some(Arc::<Credit>::clone(&self.credit))).release();
+            }
+            // The next consumer at this path need not wait for the reports.
+            drop(self.registration);
+            let reported = async {
+                self.credit.blocked_reports.close();
+                self.credit.blocked_reports.wait().await;
+                self.connection.wait_for_receipts().await;
+            };
+            tokio::select! {
+                biased;
+                _ = self.connection.closed() => {}
+                () = reported => {}
             }
         }
     }
@@ -210,7 +309,11 @@ impl Session {
     async fn grant_credit(&self) -> Result<()> {
         loop {
             let limit = self.credit.limit.load(Ordering::Relaxed);
-            let header = CreditHeader::new(self.registration.path(), &self.filter, limit);
+            let header = CreditHeader {
+                instance: Some(&self.credit.instance.name),
+                is_standby: self.is_standby,
+                ..CreditHeader::new(self.registration.path(), &self.filter, limit)
+            };
             let frame = EncodedHead::encode(FrameKind::Credit, &header)?;
             drop(self.connection.send_frame(frame).await?);
             let raised = self.credit.raised.notified();

@@ -1,0 +1,155 @@
+//! Decides what happens to a message for a full group, and removes expired messages.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::group::Group;
+use super::log::Row;
+use super::{GroupId, OfferError, QueueState};
+use crate::codec::Codec;
+
+/// How long a full subscription may settle nothing and still make the others wait.
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
+/// Maximum number of messages in all subscriptions of a path, unless `max_messages` is higher.
+const MAX_ROWS: u64 = 1_000_000;
+/// How far a subscription may exceed its limits while its oldest messages are dead-lettered.
+pub(super) const EXCESS_MESSAGES: u64 = 1024;
+const EXCESS_BYTES: u64 = 16 << 20;
+/// Limits of the messages that are dead-lettered at once.
+const BATCH_MESSAGES: usize = 256;
+const BATCH_BYTES: u64 = 4 << 20;
+/// Maximum number of messages that one check for expired ones removes.
+const MAX_EXPIRING: usize = 16_384;
+
+impl<C: Codec> QueueState<C> {
+    /// Checks whether the `matching` groups can take a message.
+    ///
+    /// A full group makes the sender wait. But if its consumer is absent or stalled and another
+    /// group has room, it gives up its oldest messages instead, so that it does not stop the
+    /// others. A replayed dead letter counts like that, because it would block its route.
+    pub(super) fn make_room(
+        &mut self,
+        matching: &[GroupId],
+        row: &Row,
+        now: Instant,
+    ) -> Result<(), OfferError> {
+        let limits = self.limits;
+        if matching.is_empty() {
+            return Err(OfferError::NoSubscription);
+        }
+        let groups = matching.iter().filter_map(|id| self.groups.get(id));
+        let mut full = groups.filter(|group| group.is_full(&limits));
+        let is_active =
+            |group: &Group| now < group.active_at + STALLED_AFTER && group.has_consumers();
+        if self.log.len() >= limits.max_messages.max(MAX_ROWS)
+            || full.clone().count() == matching.len() && row.subscription.is_none()
+            || !limits.drop_oldest && full.clone().any(is_active)
+        {
+            return Err(OfferError::Full);
+        }
+        self.overfull.extend(full.clone().map(|group| group.id));
+        let is_far_over = full.any(|group| {
+            group.messages.saturating_sub(limits.max_messages) >= EXCESS_MESSAGES
+                || group.bytes.saturating_sub(limits.max_bytes) >= EXCESS_BYTES
+        });
+        self.has_overflow |= is_far_over;
+        match is_far_over {
+            true => Err(OfferError::Full),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether [`take_overflow`](Self::take_overflow) should be called.
+    pub(crate) fn take_has_overflow(&mut self) -> bool {
+        std::mem::take(&mut self.has_overflow)
+    }
+
+    /// Takes the oldest waiting messages by which one subscription exceeds its limits. Pass them to
+    /// [`end_overflow`](Self::end_overflow) before the next call.
+    pub(crate) fn take_overflow(&mut self) -> Option<(GroupId, Vec<u64>)> {
+        let limits = self.limits;
+        // The subscription with the most messages is the one that stops the senders first.
+        let mut ids = Vec::from_iter(self.overfull.iter().copied());
+        ids.sort_by_key(|id| self.groups.get(id).map(|group| group.messages));
+        while let Some(id) = ids.pop() {
+            let (mut seqs, mut bytes) = (Vec::new(), 0);
+            while let Some(group) = self.groups.get_mut(&id)
+                && (seqs.len() < BATCH_MESSAGES && bytes < BATCH_BYTES)
+                && (group.messages - seqs.len() as u64 > limits.max_messages
+                    || group.bytes - bytes > limits.max_bytes)
+                && let Some(seq) = group.take_oldest(&self.log)
+            {
+                bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
+                group.overflowing.insert(seq);
+                seqs.push(seq);
+            }
+            if !seqs.is_empty() {
+                return Some((id, seqs));
+            }
+            // Uncommitted messages cannot be taken yet.
+            let group = self.groups.get(&id).filter(|group| {
+                group.messages > limits.max_messages || group.bytes > limits.max_bytes
+            });
+            if group.is_none() || self.log.committed == self.log.next_seq {
+                self.overfull.remove(&id);
+                self.dispatch(id);
+            }
+        }
+        None
+    }
+
+    /// Removes the messages that [`take_overflow`](Self::take_overflow) has returned, or puts them
+    /// back if they could not be dead-lettered.
+    pub(crate) fn end_overflow(&mut self, id: GroupId, fate: Overflow) {
+        let Some(group) = self.groups.get_mut(&id) else {
+            return;
+        };
+        let seqs = std::mem::take(&mut group.overflowing);
+        let count = seqs.len() as u64;
+        match fate {
+            Overflow::DeadLettered => {}
+            Overflow::Dropped => {
+                group.dropped += count;
+                self.dropped += count;
+            }
+            Overflow::Failed => {
+                seqs.into_iter().for_each(|seq| self.put_back(id, seq));
+                return self.dispatch(id);
+            }
+        }
+        group.missed += count;
+        seqs.into_iter().for_each(|seq| self.remove(id, seq));
+    }
+
+    /// Removes expired messages, and returns their number. One that a consumer holds stays until
+    /// that consumer has reported on it.
+    pub(crate) fn expire_messages(&mut self, now: Instant) -> usize {
+        let expired = self.log.expired(now).filter_map(|(seq, row)| {
+            let groups = self.groups.values();
+            let waiting = groups.filter(|group| group.is_waiting(seq, row));
+            let ids = Vec::from_iter(waiting.map(|group| group.id));
+            // A cursor can skip only a message that has left the log.
+            (ids.len() == row.holders as usize).then_some((seq, ids))
+        });
+        let expired = Vec::from_iter(expired.take(MAX_EXPIRING));
+        for (seq, ids) in &expired {
+            for id in ids {
+                if let Some(group) = self.groups.get_mut(id) {
+                    group.ready.remove(seq);
+                }
+                self.remove(*id, *seq);
+            }
+        }
+        expired.len()
+    }
+}
+
+/// What became of the messages by which a subscription exceeded its limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Overflow {
+    DeadLettered,
+    Dropped,
+    /// The store could not take them.
+    Failed,
+}

@@ -1,0 +1,18 @@
+//! The extension keys of a DATA header that gateways and queues use, and that
+//! [`IncomingMeta`](crate::IncomingMeta) reads. You need them only to write a relay or a queue.
+//! `docs/decisions/0046-between-gateways.md` lists all keys.
+
+/// The message's headers, as a list of texts: name, value, name, value.
+pub const HEADERS: u64 = 66;
+/// 1 if the queue may have delivered the message before.
+pub const REDELIVERED: u64 = 74;
+/// The number of messages that a durable subscription has missed before this one.
+pub const MISSED: u64 = 75;
+/// The topic as the message's source named it, if that differs from the transfer's topic.
+pub const ORIGINAL_TOPIC: u64 = 76;
+/// The keys of the hops before the `producer` field's, oldest first, as a list of 32-byte strings.
+pub const EARLIER_HOPS: u64 = 77;
+/// The principal that the first hop has stated.
+pub const FORWARDED_PRINCIPAL: u64 = 78;
+/// A producer's name and the message's sequence number, as a list of a text and an integer.
+pub const PRODUCER_SEQUENCE: u64 = 79;

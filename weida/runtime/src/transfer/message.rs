@@ -1,0 +1,229 @@
+//! A received message, and the report that acknowledges it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio_util::task::TaskTracker;
+use weida_core::{Acknowledgement, CursorLevel, Error, Result, codes};
+
+use super::incoming::IncomingTransfer;
+use super::meta::IncomingMeta;
+use crate::cursor::{REFUSED_LEVEL, ReportReceipt, Reporter};
+use crate::exec::poll_once;
+use crate::link::SendError;
+use crate::shared::RuntimeShared;
+
+/// A complete message from a queue or a pusher.
+///
+/// A queue or gateway keeps the message until it is [acknowledged](Self::ack). If the connection
+/// ends first, it delivers the message again. Dropping the message [requeues](Self::requeue) it.
+#[derive(Debug)]
+pub struct Message {
+    pub(crate) transfer: IncomingTransfer,
+    pub(crate) payload: Vec<u8>,
+    pub(crate) acker: Acker,
+}
+
+impl Message {
+    /// Returns the message's topic, headers, sender and other metadata.
+    pub fn meta(&self) -> &IncomingMeta {
+        self.transfer.meta()
+    }
+
+    /// Returns the payload.
+    pub fn payload(&self) -> &[u8] {
+        &self.payload
+    }
+
+    /// Reports the message as processed, and waits until the sender has received that report. The
+    /// program may then exit. This takes a round trip; [`ack_pipelined`](Self::ack_pipelined) does
+    /// not.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Indeterminate`] if the connection was lost first. The message may then be
+    /// delivered again, and the program can keep receiving.
+    ///
+    /// # Cancel safety
+    ///
+    /// The call sends the report. Dropping the future only ends the wait.
+    pub fn ack(self) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.acker.ack(self.payload.len() as u64)
+    }
+
+    /// Reports the message as processed without waiting. Before the program exits, call
+    /// [`QueueConsumer::close`](crate::QueueConsumer::close) or
+    /// [`Runtime::drain`](crate::Runtime::drain), or the latest messages are delivered again.
+    pub fn ack_pipelined(self) {
+        self.acker.ack_pipelined(self.payload.len() as u64);
+    }
+
+    /// Returns the message to its sender as a failed attempt. See [`Acker::requeue`].
+    pub fn requeue(self) {
+        self.acker.requeue();
+    }
+
+    /// Reports that the message can never be processed. See [`Acker::reject`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`ack`](Self::ack).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`ack`](Self::ack).
+    pub fn reject(self) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.acker.reject()
+    }
+}
+
+/// The subscription that a delivery belongs to.
+pub(crate) trait AckListener: Send + Sync {
+    /// Returns the tracker of the reports that wait for the transport.
+    fn blocked_reports(&self) -> &TaskTracker;
+
+    /// Records that the report of a delivery has been written.
+    fn on_reported(&self);
+}
+
+/// Reports the outcome of one delivery to its sender, which frees a slot of a queue consumer's
+/// prefetch window. Dropping the acker [requeues](Self::requeue) the message.
+pub struct Acker {
+    reporter: Option<Reporter>,
+    listener: Option<Arc<dyn AckListener>>,
+    shared: Arc<RuntimeShared>,
+}
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    /// This many bytes were processed.
+    Processed(u64),
+    /// The message is refused with this code.
+    Refused(u64),
+    Requeued,
+}
+
+impl Acker {
+    pub(crate) fn new(transfer: &IncomingTransfer, listener: Option<Arc<dyn AckListener>>) -> Self {
+        Self {
+            reporter: transfer.reporter(),
+            listener,
+            shared: Arc::clone(transfer.connection_handle().shared()),
+        }
+    }
+
+    /// Reports the first `bytes` of the payload as processed, and waits until the sender has
+    /// received that. A queue removes the message if that is all of it, and requeues it otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Message::ack`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Message::ack`].
+    pub fn ack(self, bytes: u64) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.confirmed(Outcome::Processed(bytes))
+    }
+
+    /// Like [`ack`](Self::ack), without waiting. See [`Message::ack_pipelined`].
+    pub fn ack_pipelined(mut self, bytes: u64) {
+        self.finish(Outcome::Processed(bytes), None);
+    }
+
+    /// Returns the message to its sender. For a queue this counts as a failed attempt, and a
+    /// gateway dead-letters the message after `dead_letter.max_attempts` of them.
+    pub fn requeue(self) {
+        drop(self);
+    }
+
+    /// Returns a message that was not looked at. Unlike [`requeue`](Self::requeue), this does not
+    /// count as a failed attempt.
+    pub fn release(mut self) {
+        self.finish(Outcome::Refused(codes::CANCELED), None);
+    }
+
+    /// Asks the sender to dead-letter the message, and waits until it has received that. Unless
+    /// [`can_reject`](Self::can_reject) is true, a queue requeues the message instead.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Message::ack`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Message::ack`].
+    pub fn reject(self) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.confirmed(Outcome::Refused(codes::REJECTED))
+    }
+
+    /// Returns whether the sender distinguishes a rejection from a requeue. A gateway does.
+    pub fn can_reject(&self) -> bool {
+        let reporter = self.reporter.as_ref();
+        reporter.is_some_and(|reporter| reporter.levels().contains(&REFUSED_LEVEL))
+    }
+
+    fn confirmed(mut self, outcome: Outcome) -> impl Future<Output = Result<()>> + Send + use<> {
+        let (is_requested, (sender, written)) = (self.reporter.is_some(), oneshot::channel());
+        self.finish(outcome, Some(sender));
+        async move {
+            if !is_requested {
+                return Ok(());
+            }
+            match written.await.map_err(|_| Error::Indeterminate)?.await {
+                // The sender stops the stream if it has read the outcome before the FIN.
+                Ok(()) | Err(SendError::Stopped(_)) => Ok(()),
+                Err(_) => Err(Error::Indeterminate),
+            }
+        }
+    }
+
+    fn finish(&mut self, outcome: Outcome, waiter: Option<oneshot::Sender<ReportReceipt>>) {
+        use Acknowledgement::{Accepted, Processed, TransportReceipt};
+
+        let listener = self.listener.take();
+        let Some(mut reporter) = self.reporter.take() else {
+            return listener.iter().for_each(|listener| listener.on_reported());
+        };
+        let tracked = listener
+            .as_ref()
+            .map(|listener| listener.blocked_reports().token());
+        let mut report = Box::pin(async move {
+            let _tracked = tracked;
+            match outcome {
+                // The reporter skips the levels that the sender did not request.
+                Outcome::Processed(bytes) => {
+                    for level in [TransportReceipt, Accepted, Processed] {
+                        drop(reporter.report(CursorLevel::from(level), bytes).await);
+                    }
+                }
+                Outcome::Refused(code) => drop(reporter.report(REFUSED_LEVEL, code).await),
+                Outcome::Requeued => {}
+            }
+            let receipt = reporter.end(waiter.is_some()).await;
+            if let Some((waiter, receipt)) = waiter.zip(receipt) {
+                drop(waiter.send(receipt));
+            }
+            // Granting credit only now lets the prefetch window bound the waiting reports.
+            if let Some(listener) = listener {
+                listener.on_reported();
+            }
+        });
+        if poll_once(report.as_mut()).is_pending() {
+            self.shared.tasks.spawn(report);
+        }
+    }
+}
+
+impl Drop for Acker {
+    fn drop(&mut self) {
+        self.finish(Outcome::Requeued, None);
+    }
+}
+
+impl fmt::Debug for Acker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Acker").finish_non_exhaustive()
+    }
+}
