@@ -142,6 +142,8 @@ pub(crate) struct Shared {
     filter: Option<Arc<dyn RouteFilter>>,
     requests: Option<(RequestService, RequestSettings)>,
     source_state: (ConnectionState, Instant),
+    /// The configuration whose source misses messages while it is disconnected.
+    volatile_epoch: Option<u64>,
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
@@ -219,6 +221,7 @@ impl Engine {
                 filter: None,
                 requests: None,
                 source_state: (ConnectionState::Connected, now),
+                volatile_epoch: None,
                 is_paused_for_reload: false,
                 sources: Vec::new(),
                 sink: None,
@@ -440,6 +443,14 @@ impl Engine {
             status.reason = Some("taking over the stored messages of another route".into());
         }
         status
+    }
+
+    /// Returns whether the source has [reported](SourceHandle::set_volatile) that it misses
+    /// messages while it is disconnected.
+    #[must_use]
+    pub fn is_source_volatile(&self) -> bool {
+        let shared = self.lock();
+        shared.volatile_epoch == Some(shared.core.epoch())
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

@@ -155,6 +155,9 @@ pub struct SourceCaps {
     /// Whether the queue exists only for the gateway's subscription, so that it collects no
     /// messages while the gateway is disconnected.
     pub is_temporary: bool,
+    /// Tells the operator about a subscription that the broker keeps after the route is removed.
+    /// `check` prints it, unless the route holds none because it accepts loss or carries requests.
+    pub subscription_note: Option<&'static str>,
     /// Whether the source is a pub/sub subscription whose publisher does not wait for subscribers.
     /// If so, `ack_on` is always `sent`.
     pub fan_out: bool,
@@ -216,6 +219,7 @@ impl SourceCaps {
             backpressure: true,
             is_queue: false,
             is_temporary: false,
+            subscription_note: None,
             fan_out: false,
             can_retain_undeliverable: true,
             rejections: Rejections::Reported,

@@ -267,6 +267,15 @@ impl SourceHandle {
         self.ends.set_state(End::Source, state);
     }
 
+    /// Reports whether the broker discards the subscription when the source disconnects. The
+    /// route's status then says at-most-once, whatever the configuration allows.
+    pub fn set_volatile(&self, is_volatile: bool) {
+        let (mut shared, epoch) = (self.ends.engine().lock(), self.ends.epoch());
+        if epoch >= shared.core.epoch() {
+            shared.volatile_epoch = is_volatile.then_some(epoch);
+        }
+    }
+
     /// Returns the limits for streamed bodies, if the route accepts them.
     #[must_use]
     pub fn streaming(&self) -> Option<&Streaming> {

@@ -4,7 +4,7 @@
 //!
 //! | Prefix | Content | From other protocols | From a weida peer |
 //! | --- | --- | --- | --- |
-//! | `weida-`, `x-weida-` | peer identity, loop marker, errors | removed | removed |
+//! | `weida-`, `x-weida-`, `x_weida_` | peer identity, loop marker, errors | removed | removed |
 //! | `gateway.` | client details for weida peers | removed | removed |
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
 //! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
@@ -26,7 +26,7 @@ pub enum HeaderDirection {
 pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
 
 /// Prefixes that are reserved in both directions.
-const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
+const GATEWAY_PREFIXES: [&str; 4] = ["weida-", "x-weida-", "x_weida_", "gateway."];
 /// Prefixes of protocol-specific fields.
 const PROTOCOL_PREFIXES: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
 
@@ -70,6 +70,7 @@ mod tests {
             "weida-peer",
             "Weida-Peer",
             "X-WEIDA-via",
+            "x_weida_peer",
             "weida-",
             "gateway.principal",
             "GATEWAY.x",

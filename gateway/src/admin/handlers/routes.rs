@@ -161,7 +161,12 @@ impl RouteView {
         let dead_letters = route.dead_letters();
         let histogram = route.engine().latency();
         let latency = |fraction| quantile(&histogram, fraction);
+        let delivery = match route.engine().is_source_volatile() {
+            true => weida_bridge::DeliveryClass::AtMostOnce,
+            false => route.config().route.delivery,
+        };
         Self {
+            delivery: delivery.to_string(),
             state: status.state.as_str().to_owned(),
             last_error: state.monitor().route_error(
                 route.id(),

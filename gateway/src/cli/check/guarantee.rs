@@ -34,8 +34,12 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
     let mut losses = spec.route.losses.iter();
     let replies_only = losses.find(|loss| loss.name == "replies-only");
     let note = replies_only.map_or_else(String::new, |loss| format!("; {}", loss.detail));
+    let is_subscribed = spec.source_route().delivery == DeliveryClass::AtLeastOnce;
+    let subscription = spec.source.subscription_note;
+    let subscription = subscription.filter(|_| is_subscribed && !spec.route.is_request);
+    let subscription = subscription.map_or_else(String::new, |note| format!("; {note}"));
     format!(
-        "route {}: {delivery}{caveat}; {}{note}",
+        "route {}: {delivery}{caveat}; {}{note}{subscription}",
         spec.route.id,
         ordering(config)
     )
