@@ -176,7 +176,7 @@ def twice(url, address):
         return connection.create_receiver(address, name="jobs", options=DurableSubscription())
 
     older = attach()
-    print(older.receive().properties["x-weida-peer"])
+    print(older.receive().properties["x_weida_peer"])
     newer = attach()
     try:
         older.receive()

@@ -35,6 +35,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
 const BAD_LOGIN: &str = "the broker rejected the credentials";
 const BAD_VHOST: &str = "the broker denied access to the virtual host";
+pub(crate) const ONLY_AMQP10: &str =
+    "the broker speaks AMQP 1.0, not 0-9-1; set `protocol = \"amqp10\"` in its `[[broker]]` table";
 const CONSUMERS_UNKNOWN: &str = "a broker does not report what its consumers do";
 const DURABILITY_UNKNOWN: &str = "the gateway cannot see whether the broker's queues are durable; \
                                   if they are, set `sink_durability = \"stored\"` in `to`";
@@ -50,6 +52,14 @@ pub struct Broker<O> {
     pub common: BrokerConfig,
     /// The `amqp` table.
     pub amqp: O,
+}
+
+impl<O> Broker<O> {
+    /// Returns what identifies the broker in the store after it was renamed.
+    pub(crate) fn identity(&self) -> String {
+        let url = self.urls.first().map(|url| format!("{url} {}", url.path));
+        url.unwrap_or_default()
+    }
 }
 
 impl<O: Default> Broker<O> {
@@ -151,6 +161,9 @@ impl<O: Default> Broker<O> {
                  '{vhost}'` and `rabbitmqctl set_permissions -p '{vhost}' {} '.*' '.*' '.*'`",
                 user.unwrap_or("guest")
             ),
+            (ONLY_AMQP10, _) => {
+                "`queue` works with both versions; write `address` instead of `exchange`".into()
+            }
             (_, DisconnectKind::Unreachable) => {
                 "start the broker, or correct the host and port in `url`".to_owned()
             }

@@ -39,6 +39,7 @@ pub mod amqp10;
 mod arguments;
 mod broker;
 mod check;
+mod commands;
 mod error;
 mod headers;
 mod import;

@@ -44,6 +44,17 @@ pub(crate) const SENT_TO: &str = "x-weida-sent-to";
 /// The reason why a request failed.
 pub(crate) const ERROR: &str = "x-weida-error";
 
+/// [`VIA`] and [`ERROR`] as [`property_name`] writes them. RabbitMQ passes them between the
+/// versions unchanged, so both versions read both spellings.
+pub(crate) const VIA_PROPERTY: &str = "x_weida_via";
+pub(crate) const ERROR_PROPERTY: &str = "x_weida_error";
+
+/// Returns the AMQP 1.0 name of a header that the gateway adds. A JMS application can read and copy
+/// only properties whose names are Java identifiers.
+pub(crate) fn property_name(header: &str) -> String {
+    header.replace('-', "_")
+}
+
 /// Converts the value of another gateway's [`ERROR`] header to the outcome of the request.
 pub(crate) fn outcome_of_error(error: &str) -> Outcome {
     match error {

@@ -222,7 +222,7 @@ fn without_hop_fields(mut message: Message10) -> Message10 {
         .unwrap()
         .0
         .as_inner_mut();
-    properties.retain(|name, _| !name.starts_with("x-weida-"));
+    properties.retain(|name, _| !name.starts_with("x_weida_"));
     let annotations = message
         .message_annotations
         .as_mut()

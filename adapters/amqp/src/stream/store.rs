@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::warn;
@@ -44,42 +45,72 @@ impl Default for VolatileStore {
     }
 }
 
-/// The stored position of one source.
+/// A value that is stored under two keys, so that it is found when one of them has changed.
+/// Without a durable store, it lasts as long as the process.
 #[derive(Debug)]
-pub(crate) struct PositionStore {
+pub(crate) struct RowPair {
     store: Arc<dyn Store>,
     keys: [Bytes; 2],
 }
 
+impl RowPair {
+    pub(crate) fn new(cx: &ComponentContext, first: &[&str], second: &[&str]) -> Self {
+        let key = |fields: &[&str]| {
+            let hash = key_hash(&Vec::from_iter(fields.iter().map(|field| field.as_bytes())));
+            Bytes::from([&[TABLE][..], &hash].concat())
+        };
+        let durable = cx.process.store.clone();
+        Self {
+            store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
+            keys: [key(first), key(second)],
+        }
+    }
+
+    pub(crate) async fn load<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
+        for key in &self.keys {
+            if let Some(value) = self.store.get(key.clone()).await? {
+                return record::decode(key, VERSION, &value).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn save<T: Serialize + Sync>(
+        &self,
+        row: Option<&T>,
+    ) -> Result<(), StoreError> {
+        let batch = self.keys.iter().fold(Batch::new(), |batch, key| match row {
+            Some(row) => batch.put(key.clone(), record::encode(key, VERSION, row)),
+            None => batch.delete(key.clone()),
+        });
+        self.store.batch(batch).await?.await
+    }
+}
+
+/// The stored position of one source.
+#[derive(Debug)]
+pub(crate) struct PositionStore(RowPair);
+
 impl PositionStore {
-    /// Without a durable store, positions last as long as the process.
     pub(crate) fn new<O>(
         cx: &ComponentContext,
         broker: &crate::Broker<O>,
         (route, destination): (&RouteId, &str),
         queue: &str,
     ) -> Self {
-        let url = broker.urls.first().map(|url| format!("{url} {}", url.path));
-        let url = url.unwrap_or_default();
-        let key = |fields: [&str; 4]| {
-            let hash = key_hash(&fields.map(str::as_bytes));
-            Bytes::from([&[TABLE][..], &hash].concat())
-        };
-        let durable = cx.process.store.clone();
-        Self {
-            store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
-            keys: [
-                key(["name", &broker.name, route.as_str(), queue]),
-                key(["ends", &url, destination, queue]),
-            ],
-        }
+        let by_name = ["name", &broker.name, route.as_str(), queue];
+        Self(RowPair::new(
+            cx,
+            &by_name,
+            &["ends", &broker.identity(), destination, queue],
+        ))
     }
 
     /// Loads the stored position into `stream`. Returns a writer for its changes.
     pub(crate) async fn restore(self, stream: &mut StreamPosition) -> PositionWriter {
         let configured = explicit_offset(stream.configured);
         let mut changes = stream.changes.subscribe();
-        match self.load().await {
+        match self.0.load::<PositionRow>().await {
             // The operator rewinds a route by changing `stream_offset`.
             Ok(Some(row)) if configured.is_some() && configured != row.configured => {}
             Ok(row) => stream.set(row.map(|row| row.position)),
@@ -94,28 +125,11 @@ impl PositionStore {
             changes.mark_changed();
         }
         PositionWriter {
-            store: self,
+            store: self.0,
             route: stream.route.clone(),
             configured,
             changes,
         }
-    }
-
-    async fn load(&self) -> Result<Option<PositionRow>, StoreError> {
-        for key in &self.keys {
-            if let Some(value) = self.store.get(key.clone()).await? {
-                return record::decode(key, VERSION, &value).map(Some);
-            }
-        }
-        Ok(None)
-    }
-
-    async fn save(&self, row: Option<&PositionRow>) -> Result<(), StoreError> {
-        let batch = self.keys.iter().fold(Batch::new(), |batch, key| match row {
-            Some(row) => batch.put(key.clone(), record::encode(key, VERSION, row)),
-            None => batch.delete(key.clone()),
-        });
-        self.store.batch(batch).await?.await
     }
 }
 
@@ -131,7 +145,7 @@ const fn explicit_offset(configured: Option<StreamOffset>) -> Option<u64> {
 /// Writes the changes of one position to the store.
 #[derive(Debug)]
 pub(crate) struct PositionWriter {
-    store: PositionStore,
+    store: RowPair,
     route: RouteId,
     configured: Option<u64>,
     changes: watch::Receiver<Option<Position>>,

@@ -43,7 +43,7 @@ async fn reply_arrives_on_the_dynamic_link_with_its_correlation_id() {
         let (_, response) = client.receive().await;
         assert_eq!(payload(&response), expected);
         assert_eq!(response.properties.correlation_id, Value::Ulong(7));
-        let error_property = response.application_properties.get("x-weida-error");
+        let error_property = response.application_properties.get("x_weida_error");
         assert_eq!(error_property.and_then(Value::as_text), error);
         assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
     }

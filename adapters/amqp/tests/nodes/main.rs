@@ -7,6 +7,7 @@ mod broker;
 mod event_hubs;
 mod failures;
 mod harness;
+mod jms;
 mod links;
 #[path = "../support/reload.rs"]
 mod reload;

@@ -12,6 +12,8 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
@@ -42,6 +44,8 @@ pub(super) struct SanitizedStream<S> {
     inner: S,
     sanitizer: FrameSanitizer,
     heartbeat: HeartbeatMonitor,
+    /// Set if the broker has answered with a protocol header of AMQP 1.0.
+    pub(super) is_amqp10: Arc<AtomicBool>,
 }
 
 impl<S> SanitizedStream<S> {
@@ -55,6 +59,7 @@ impl<S> SanitizedStream<S> {
         Self {
             inner,
             heartbeat,
+            is_amqp10: Arc::default(),
             sanitizer: FrameSanitizer {
                 buffer: BytesMut::new(),
                 ready: 0,
@@ -76,6 +81,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
             inner,
             sanitizer,
             heartbeat,
+            is_amqp10,
         } = self.get_mut();
         loop {
             if sanitizer.ready > 0 || out.remaining() == 0 {
@@ -104,6 +110,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
                 if sanitizer.ready == 0 {
                     return Poll::Ready(Ok(()));
                 }
+            }
+            // A broker without 0-9-1 answers with its own protocol header. [AMQP10 2.2]
+            if sanitizer.passthrough == 0
+                && let [b'A', b'M', b'Q', b'P', _, 1, 0, ..] = *sanitizer.buffer
+            {
+                is_amqp10.store(true, Ordering::Relaxed);
+                return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
             }
             sanitizer.scan();
         }

@@ -3,6 +3,8 @@
 use std::future::{Future, ready};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_rs::traits::Reactor;
@@ -18,14 +20,14 @@ use lapin::{ConnectionProperties, ErrorKind};
 use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_bridge::config::{Count, Secret};
-use weida_net::{BrokerUrl, Disconnect, dial, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial, with_timeout};
 
 use super::connection::{ClientError, Connection, map_error};
 use super::frame_sanitizer::SanitizedStream;
 use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;
 use crate::amqp091::config::{Broker, Mechanism};
-use crate::broker::{tls_failure, vhost};
+use crate::broker::{ONLY_AMQP10, tls_failure, vhost};
 
 /// The user name and password that brokers are installed with.
 const GUEST: &str = "guest";
@@ -94,9 +96,9 @@ async fn handshake(
         frame_max,
         returns.clone(),
         heartbeat_monitor.clone(),
-    )
-    .compat();
-    let stream = Mutex::new(Some(stream));
+    );
+    let is_amqp10 = Arc::clone(&stream.is_amqp10);
+    let stream = Mutex::new(Some(stream.compat()));
     // Called only once, because `lapin`'s automatic recovery is disabled.
     let connect = async move |_: AMQPUri, _: Runtime<_>| {
         let stream = stream.lock().take();
@@ -109,6 +111,9 @@ async fn handshake(
         .await
         .map(|inner| Connection::new(inner, returns, heartbeat_monitor))
         .map_err(|error| match error.kind() {
+            _ if is_amqp10.load(Ordering::Relaxed) => {
+                Disconnect::new(DisconnectKind::Refused, ONLY_AMQP10).broken()
+            }
             ErrorKind::IOError(error) => {
                 tls_failure(error).unwrap_or_else(|| ClientError::Lost.to_disconnect())
             }

@@ -9,6 +9,7 @@ use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply
 
 use crate::amqp091::client::value::{DeliveryMode, is_short_string};
 use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};
+use crate::commands;
 use crate::headers::{
     ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
     EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
@@ -18,7 +19,7 @@ use crate::headers::{
 };
 use crate::metrics::DroppedHeaders;
 use crate::text::{from_base64url, random_id};
-use crate::topic::{ERROR, ID, PEER, SENT_TO, VIA, is_forged};
+use crate::topic::{ERROR, ID, PEER, SENT_TO, VIA, VIA_PROPERTY, is_forged};
 use field_text::{from_text, to_text};
 
 /// Ten years. RabbitMQ closes the channel if `expiration` is longer.
@@ -45,6 +46,7 @@ impl PropertyMapper<'_> {
         let (message, properties) = (self.message, &self.message.properties);
         // The route performs the loop check.
         let via = properties.text_header(VIA);
+        let via = via.or_else(|| properties.text_header(VIA_PROPERTY));
         let via = via.filter(|_| !is_new_attempt(message)).map(Via::parse);
         envelope.via = via.and_then(Result::ok).unwrap_or_default();
         envelope.trace = trace_context(|name| properties.text_header(name));
@@ -161,7 +163,7 @@ impl<'a> HeaderWriter<'a> {
                 return Err(DropCause::BadPayload);
             }
             match &**name {
-                VIA | ID | SENT_TO => {}
+                VIA | VIA_PROPERTY | ID | SENT_TO => {}
                 name if is_in_trace(trace, name) => {}
                 name if is_forged(name) => self.dropped.reserved += 1,
                 name => {
@@ -253,7 +255,9 @@ impl PropertyBuilder {
                 // RabbitMQ's time to live is per queue, so the sender's value applies again.
                 Field::Property(EXPIRATION) if headers.get(PERSISTENT).is_none() => {}
                 Field::Property(name) => set_property(&mut properties, name, text, value_type),
-                Field::Application("CC" | "BCC") if !self.allow_cc => dropped += 1,
+                Field::Application(name) if !self.allow_cc && commands::AMQP091.contains(&name) => {
+                    dropped += 1;
+                }
                 Field::Application(name) => {
                     properties
                         .headers

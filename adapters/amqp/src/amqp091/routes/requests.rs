@@ -11,7 +11,7 @@ use crate::amqp091::{
     ReceivedMessage, ReplyMode, Topology,
 };
 use crate::text::random_id;
-use crate::topic::{ERROR, outcome_of_error};
+use crate::topic::{ERROR, ERROR_PROPERTY, outcome_of_error};
 
 /// RabbitMQ's direct reply-to pseudo-queue.
 const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -125,7 +125,10 @@ fn outcome(reply: ReceivedMessage, max_bytes: usize) -> Outcome {
         return Outcome::Refused(Refusal::TooLarge);
     }
     // Another gateway reports a failed request with this header.
-    let failure = reply.properties.text_header(ERROR).map(outcome_of_error);
+    let error = |name| reply.properties.text_header(name);
+    let failure = error(ERROR)
+        .or_else(|| error(ERROR_PROPERTY))
+        .map(outcome_of_error);
     let has_payload = !reply.payload.is_empty();
     match (to_reply(reply), failure) {
         (_, Some(failure)) if !has_payload => failure,

@@ -17,11 +17,14 @@ use crate::amqp10::config::broker::{
     Broker, BrokerOptions, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig, SourceConfig,
 };
 use crate::amqp10::config::listener::{default_topic, removed_headers};
-use crate::amqp10::routes::client::rabbitmq_queue_address;
+use crate::amqp10::routes::client::{may_be_topic, rabbitmq_queue_address};
+use crate::amqp10::routes::wildcard::Wildcard;
 use crate::broker::{self, BrokerHandle, Mechanism};
 use crate::check;
 
 const MAX_ADDRESS: usize = 512;
+const SUBSCRIPTION_NOTE: &str = "at a topic, the route holds a durable subscription: when you \
+                                 remove the route, delete the queue that the log names at the broker";
 
 /// `[[broker]]` with `protocol = "amqp10"`.
 #[derive(Debug)]
@@ -72,7 +75,13 @@ impl Adapter for Amqp10Broker {
     ) -> SourceCaps {
         let queue = source.queue.as_deref();
         resolve_address(&mut source.address, queue, false, cx.section, out);
-        broker::source_caps(&cx.instance().name)
+        let address = source.address.as_deref().unwrap_or_default();
+        let wildcard = Wildcard::of(address).and_then(Wildcard::filter);
+        SourceCaps {
+            filters: Vec::from_iter(wildcard.map(str::to_owned)),
+            subscription_note: may_be_topic(source, address).then_some(SUBSCRIPTION_NOTE),
+            ..broker::source_caps(&cx.instance().name)
+        }
     }
 
     fn sink_caps(
@@ -202,20 +211,31 @@ fn resolve_address(
 fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
     let sources = spec.sources.iter().map(|end| {
         let address = end.config.address.as_deref().unwrap_or_default();
+        let node = address.split("::").next().unwrap_or_default();
+        let node = Wildcard::of(address).map_or(node, Wildcard::prefix);
         NodeSource {
             route: end.spec.source_route(),
             address: address.into(),
             from: end.config.clone(),
             stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
-            default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(address)),
+            requires_subscription: end.spec.section.has("delivery"),
+            default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(node)),
             removed_headers: removed_headers(&end.spec),
             destination: end.spec.destination.clone(),
         }
     });
-    let sinks = spec.sinks.iter().map(|end| NodeSink {
-        route: end.spec.sink_route(),
-        address: end.config.address.as_deref().unwrap_or_default().into(),
-        to: end.config.clone(),
+    let sinks = spec.sinks.iter().map(|end| {
+        let mut to = end.config.clone();
+        // A header that the route sets is the operator's command, not a sender's.
+        for table in ["headers.set", "headers.compute"] {
+            let headers = end.spec.section.section(table);
+            to.allow_headers.extend(headers.keys().map(str::to_owned));
+        }
+        NodeSink {
+            route: end.spec.sink_route(),
+            address: to.address.as_deref().unwrap_or_default().into(),
+            to,
+        }
     });
     let instance = spec.instance();
     ConnectorConfig {

@@ -10,7 +10,7 @@ use weida_net::{Disconnect, keep_connected};
 
 use crate::amqp10::client::dialer::{Dialer, RouteEndpoint};
 use crate::amqp10::config::broker::{Broker, NodeSink, NodeSource};
-use crate::amqp10::routes::client::{NodeReader, NodeWriter};
+use crate::amqp10::routes::client::{NodeReader, NodeWriter, Subscription, restore_subscriptions};
 use crate::broker::NOT_CONNECTED;
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
@@ -34,9 +34,12 @@ pub struct ConnectorConfig {
 
 /// The client of one AMQP 1.0 broker.
 pub struct Connector {
-    broker: Arc<Broker>,
+    broker: Broker,
     /// Each source has a store for its position in a stream.
     endpoints: Vec<(RouteEndpoint, Option<PositionStore>)>,
+    /// The names of each source's link. The sources come first in `endpoints`.
+    subscriptions: Vec<Subscription>,
+    cx: ComponentContext,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -49,14 +52,15 @@ impl Connector {
     ///
     /// Fails if `cx` lacks the source or sink of a configured route.
     pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
-        let broker = Arc::new(config.broker);
+        let broker = config.broker;
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let (container_id, origin) = (broker.container_id(), broker.session_ref());
-        let mut endpoints = Vec::new();
+        let (mut endpoints, mut subscriptions) = (Vec::new(), Vec::new());
         for source in config.sources {
+            subscriptions.push(Subscription::new(&broker, &source));
             let ends = (&source.route.id, &*source.destination);
             let positions = PositionStore::new(cx, &broker, ends, &source.address);
-            let receiver = NodeReader::new(source, container_id, cx, &metrics, &origin)?;
+            let receiver = NodeReader::new(source, cx, &metrics, &origin)?;
             endpoints.push((RouteEndpoint::Source(Box::new(receiver)), Some(positions)));
         }
         for sink in config.sinks {
@@ -69,6 +73,8 @@ impl Connector {
         Ok(Self {
             broker,
             endpoints,
+            subscriptions,
+            cx: cx.clone(),
             metrics,
             drain: config.drain_timeout,
         })
@@ -93,9 +99,14 @@ impl Connector {
         let Self {
             broker,
             endpoints,
+            mut subscriptions,
+            cx,
             metrics,
             drain,
         } = self;
+        restore_subscriptions(&cx, &broker, &mut subscriptions).await;
+        drop(cx);
+        let mut subscriptions = subscriptions.into_iter();
         metrics.reset_gauges();
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
         let statuses: Vec<_> = endpoints
@@ -105,12 +116,17 @@ impl Connector {
         for (number, ((mut endpoint, positions), status)) in
             endpoints.into_iter().zip(statuses).enumerate()
         {
-            if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions) {
+            let mut broker = Broker::clone(&broker);
+            if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions)
+                && let Some(subscription) = subscriptions.next()
+            {
+                broker.amqp.container_id = Some(subscription.container_id);
+                source.link_name = subscription.link_name.into();
                 routes.spawn(positions.restore(source.position()).await.run());
             }
             let span = error_span!("broker", broker = %broker.name, number);
             // A broker's connection limit may reject one route, which must not delay the others.
-            let (broker, pool, stop) = (Arc::clone(&broker), broker.pool(), routes.token().clone());
+            let (pool, stop) = (broker.pool(), routes.token().clone());
             let mut dialer = Dialer {
                 broker,
                 endpoint,

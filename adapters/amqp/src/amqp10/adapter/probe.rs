@@ -4,9 +4,12 @@ use tokio::sync::watch;
 use weida_bridge::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
-use crate::amqp10::client::connection::{BrokerConnection, ClientError};
-use crate::amqp10::codec::{Attach, Condition, Role, Source, Target};
-use crate::amqp10::config::broker::{Broker, SUBJECT};
+use crate::amqp10::client::{BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product};
+use crate::amqp10::codec::Condition;
+use crate::amqp10::config::broker::{Broker, NodeSink, NodeSource, SUBJECT};
+
+/// The name of every link.
+const NAME: &str = "check";
 
 impl ConnectorConfig {
     /// Logs in and verifies each route's address.
@@ -25,17 +28,34 @@ impl ConnectorConfig {
         if results[0].result.is_err() {
             return results;
         }
-        let mut endpoints = Vec::new();
         for end in &self.sources {
-            endpoints.push((&end.route, &end.address, &end.from.queue, Role::Receiver));
+            let link = |address| {
+                LinkRequest::reader(
+                    NAME,
+                    &NodeSource {
+                        address,
+                        ..end.clone()
+                    },
+                )
+            };
+            results.push(ProbeResult {
+                route: Some(end.route.id.clone()),
+                result: verify(&self.broker, &end.address, end.from.queue.as_deref(), link).await,
+            });
         }
         for end in &self.sinks {
-            endpoints.push((&end.route, &end.address, &end.to.queue, Role::Sender));
-        }
-        for (route, address, queue, role) in endpoints {
+            let link = |address| {
+                LinkRequest::writer(
+                    NAME,
+                    &NodeSink {
+                        address,
+                        ..end.clone()
+                    },
+                )
+            };
             results.push(ProbeResult {
-                route: Some(route.id.clone()),
-                result: verify(&self.broker, address, queue.as_deref(), role).await,
+                route: Some(end.route.id.clone()),
+                result: verify(&self.broker, &end.address, end.to.queue.as_deref(), link).await,
             });
         }
         results
@@ -54,7 +74,7 @@ async fn verify(
     broker: &Broker,
     address: &str,
     queue: Option<&str>,
-    role: Role,
+    link: impl FnOnce(Box<str>) -> LinkRequest,
 ) -> Result<String, ComponentError> {
     if address.contains(SUBJECT) {
         return Ok(format!(
@@ -63,29 +83,26 @@ async fn verify(
     }
     let mut connection = connect(broker).await?;
     let address = queue.map_or_else(|| address.into(), |queue| connection.queue_address(queue));
-    let (source, target) = match role {
-        Role::Receiver => (&*address, "check"),
-        Role::Sender => ("check", &*address),
-    };
-    let attach = Attach {
-        source: Some(Source {
-            address: Some(source.into()),
-            ..Source::default()
-        }),
-        target: Some(Target::node(Some(target))),
-        ..Attach::new("check", 0, role)
-    };
-    let (attached, is_rabbitmq) = (
-        connection.attach(attach, queue.is_some()).await,
-        connection.is_rabbitmq(),
-    );
+    let product = connection.product();
+    // Artemis would create a missing address as a topic, which no application can use as a queue.
+    if product == Product::Artemis && queue.is_none() {
+        connection.close().await;
+        return Ok(format!(
+            "address `{address}` was not checked, because Artemis would create it as a topic; \
+             write `queue` if it is a queue"
+        ));
+    }
+    let attached = connection.attach(link(address.clone())).await;
+    let is_rabbitmq = product == Product::RabbitMq;
     connection.end_sessions().await;
     connection.close().await;
     let Err(error) = attached else {
         return Ok(format!("address `{address}` exists"));
     };
-    let help = if matches!(error, ClientError::NotAQueue(_)) {
+    let help = if matches!(error, ClientError::Unsuitable(LinkMismatch::NotAQueue(_))) {
         "create a queue of this name at the broker, or write `address` to use the topic"
+    } else if matches!(error, ClientError::Unsuitable(_)) {
+        "the broker's documentation lists the filters that this kind of address supports"
     } else if error.is(Condition::UnauthorizedAccess) {
         "grant the user access to this address at the broker"
     } else if is_rabbitmq && error.is(Condition::NotFound) {

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
 use zeroize::Zeroizing;
 
-use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target};
+use super::link::{LinkMismatch, LinkRequest};
+use crate::amqp10::codec::{Attach, Condition, ErrorBody};
 use crate::amqp10::config::broker::Broker;
 use crate::amqp10::config::listener::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
 use crate::amqp10::listener::{ReadBuffer, write_or_flush};
@@ -22,11 +23,26 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest message that is buffered even if its route rejects it, so that it can be
 /// dead-lettered. Larger ones are discarded as they arrive.
 const MAX_MESSAGE_BYTES: usize = 128 << 20;
-/// The terminus capability of a queue. Without it, Artemis creates a missing address as a topic,
-/// which accepts and discards messages.
-const QUEUE: &str = "queue";
-/// The terminus capabilities of nodes that keep no messages for a later consumer.
-const TOPICS: [&str; 2] = ["topic", "temporary-topic"];
+
+/// The broker's software, as its `open` names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Product {
+    RabbitMq,
+    Artemis,
+    BrokerJ,
+    Other,
+}
+
+impl Product {
+    fn of(name: Option<&str>) -> Self {
+        match name.unwrap_or_default() {
+            "RabbitMQ" => Self::RabbitMq,
+            "apache-activemq-artemis" => Self::Artemis,
+            "Broker-J" => Self::BrokerJ,
+            _ => Self::Other,
+        }
+    }
+}
 
 /// The reason why a connection or a link ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,8 +58,8 @@ pub(crate) enum ClientError {
     /// The broker violated the protocol, and the gateway ended the link or the connection with this
     /// error.
     Protocol(ErrorBody),
-    /// The route names a queue, and the broker attached the link to this other kind of node.
-    NotAQueue(Box<str>),
+    /// The broker attached the link, but not as the route needs it.
+    Unsuitable(LinkMismatch),
     /// The broker closed the connection.
     Closed(Option<ErrorBody>),
     /// The broker detached the link or ended its session.
@@ -60,7 +76,7 @@ impl ClientError {
             | Self::Silent
             | Self::Requested
             | Self::Protocol(_)
-            | Self::NotAQueue(_) => None,
+            | Self::Unsuitable(_) => None,
         }
     }
 
@@ -78,7 +94,7 @@ impl ClientError {
             ),
             Self::Closed(_) => (DisconnectKind::Refused, "the broker closed the connection"),
             Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
-            Self::NotAQueue(_) => (DisconnectKind::Refused, "the address is not a queue"),
+            Self::Unsuitable(_) => (DisconnectKind::Refused, "the link does not suit the route"),
             Self::Requested => return Disconnect::REQUESTED,
             Self::Lost | Self::Timeout | Self::Silent | Self::Protocol(_) => (
                 DisconnectKind::Lost,
@@ -97,12 +113,7 @@ impl fmt::Display for ClientError {
             Self::Silent => "the broker was silent until the idle timeout",
             Self::Requested => Disconnect::REQUESTED.reason,
             Self::Protocol(error) => return write!(f, "protocol error: {error}"),
-            Self::NotAQueue(kind) => {
-                return write!(
-                    f,
-                    "the route names a queue, but the broker's node is a {kind}"
-                );
-            }
+            Self::Unsuitable(mismatch) => return write!(f, "{mismatch}"),
             Self::Closed(_) => "the broker closed the connection",
             Self::Detached(_) => "the broker detached the link",
         };
@@ -124,7 +135,7 @@ pub(crate) struct BrokerConnection {
     /// The channel of the route's session. Replies use separate sessions.
     session: u16,
     attach_timeout: Duration,
-    is_rabbitmq: bool,
+    product: Product,
     /// Changes when an operator requests a reconnect.
     reconnect: watch::Receiver<()>,
 }
@@ -160,13 +171,13 @@ impl BrokerConnection {
                 tls_error: None,
                 session: 0,
                 attach_timeout: broker.amqp.attach_timeout.get(),
-                is_rabbitmq: false,
+                product: Product::Other,
                 reconnect,
             };
             loop {
                 match connection.next().await {
                     Ok(Event::Opened(open)) => {
-                        connection.is_rabbitmq = open.product.as_deref() == Some("RabbitMQ");
+                        connection.product = Product::of(open.product.as_deref());
                         break;
                     }
                     Ok(_) => {}
@@ -189,14 +200,14 @@ impl BrokerConnection {
         &mut self.machine
     }
 
-    /// Returns whether the broker identified itself as RabbitMQ.
-    pub(crate) const fn is_rabbitmq(&self) -> bool {
-        self.is_rabbitmq
+    /// Returns the broker's software.
+    pub(crate) const fn product(&self) -> Product {
+        self.product
     }
 
     /// Returns the address of a queue at this broker.
     pub(crate) fn queue_address(&self, queue: &str) -> Box<str> {
-        match self.is_rabbitmq {
+        match self.product == Product::RabbitMq {
             true => rabbitmq_queue_address(queue).into(),
             false => queue.into(),
         }
@@ -207,18 +218,13 @@ impl BrokerConnection {
         self.machine.output().len() < MAX_OUTPUT_BYTES
     }
 
-    /// Attaches a link without credit, and waits for the broker's `attach`. With `is_queue`, asks
-    /// for a queue, and fails if the broker states another kind of node.
+    /// Attaches a link without credit, and returns the broker's `attach` if it provides what
+    /// `request` needs.
     pub(crate) async fn attach(
         &mut self,
-        mut attach: Attach,
-        is_queue: bool,
+        request: LinkRequest,
     ) -> Result<(LinkId, Box<Attach>), ClientError> {
-        let role = attach.role;
-        if is_queue && let Some(requested) = node_capabilities(&mut attach, role) {
-            requested.push(QUEUE.into());
-        }
-        let link = self.machine.attach(self.session, attach, 0);
+        let link = self.machine.attach(self.session, request.attach.clone(), 0);
         let link = link.ok_or(ClientError::Detached(None))?;
         let attach_timeout = self.attach_timeout;
         let response = async {
@@ -231,13 +237,13 @@ impl BrokerConnection {
             }
         };
         let response = timeout(attach_timeout, response);
-        let (link, mut attach) = response.await.unwrap_or(Err(ClientError::Timeout))?;
-        if is_queue
-            && let Some(stated) = node_capabilities(&mut attach, role)
-            && !stated.iter().any(|kind| &**kind == QUEUE)
-            && let Some(kind) = stated.iter().find(|kind| TOPICS.contains(&&***kind))
-        {
-            return Err(ClientError::NotAQueue(kind.clone()));
+        let (link, attach) = response.await.unwrap_or(Err(ClientError::Timeout))?;
+        if let Err(mismatch) = request.check(&attach) {
+            // Closing the link removes a durable subscription that would collect every message.
+            if matches!(mismatch, LinkMismatch::Filter(_)) {
+                self.machine.detach(link, None);
+            }
+            return Err(ClientError::Unsuitable(mismatch));
         }
         self.machine.discard_above(link, MAX_MESSAGE_BYTES);
         Ok((link, attach))
@@ -353,17 +359,6 @@ impl BrokerConnection {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns the capabilities of the broker's terminus of a link on which the gateway has `role`.
-fn node_capabilities(attach: &mut Attach, role: Role) -> Option<&mut Vec<Box<str>>> {
-    match role {
-        Role::Receiver => Some(&mut attach.source.as_mut()?.capabilities),
-        Role::Sender => match attach.target.as_mut()? {
-            Target::Node { capabilities, .. } => Some(capabilities),
-            Target::Coordinator => None,
-        },
     }
 }
 

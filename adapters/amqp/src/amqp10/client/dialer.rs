@@ -1,7 +1,6 @@
 //! Keeps one route connected. Deliveries of a lost connection cannot be settled on the next one.
 
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -32,7 +31,7 @@ impl RouteEndpoint {
 
 /// The connection of one route, which reconnects when it is lost.
 pub(crate) struct Dialer {
-    pub(crate) broker: Arc<Broker>,
+    pub(crate) broker: Broker,
     pub(crate) endpoint: RouteEndpoint,
     /// How long messages in flight may take to finish on shutdown.
     pub(crate) drain: Duration,
@@ -95,7 +94,7 @@ impl weida_net::Connector for Dialer {
             }
             Err(ClientError::Requested) => Disconnect::REQUESTED,
             // The broker is reachable, and the route has already reported the link error.
-            Err(error @ (ClientError::Detached(_) | ClientError::NotAQueue(_))) => {
+            Err(error @ (ClientError::Detached(_) | ClientError::Unsuitable(_))) => {
                 error.to_disconnect().with_progress(true).route_only()
             }
             Err(error) => error.to_disconnect().with_progress(true),

@@ -5,8 +5,11 @@
 //! | --- | --- |
 //! | `dialer` | keeps one route connected |
 //! | `connection` | the socket and protocol state of one connection |
+//! | `link` | builds each link, and checks what the broker provides |
 
 pub(crate) mod connection;
 pub(crate) mod dialer;
+mod link;
 
-pub(crate) use connection::{BrokerConnection, ClientError};
+pub(crate) use connection::{BrokerConnection, ClientError, Product};
+pub(crate) use link::{LinkMismatch, LinkRequest, keeps_messages};

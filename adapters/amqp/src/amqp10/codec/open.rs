@@ -65,5 +65,10 @@ fn product(fields: &mut Fields<'_>) -> Option<Box<str>> {
     for _ in 0..4 {
         fields.value().ok()?;
     }
-    Some(fields.value().ok()?.get("product")?.as_text()?.into())
+    let properties = fields.value().ok()?;
+    // The name that Qpid Broker-J states depends on how it was packaged.
+    if properties.get("qpid.instance_name").is_some() {
+        return Some("Broker-J".into());
+    }
+    Some(properties.get("product")?.as_text()?.into())
 }

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::config::{Count, HOUR, SECOND, Time};
-use weida_bridge::{HeaderNames, Route};
+use weida_bridge::{DeliveryClass, HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::listener::Body;
@@ -66,7 +66,8 @@ pub struct SourceConfig {
     /// An existing queue, instead of `address`. Its address is `/queues/NAME` at RabbitMQ 4, and
     /// the name itself at other brokers.
     pub queue: Option<String>,
-    /// The address to receive from, in the broker's syntax.
+    /// The address to receive from, in the broker's syntax. At a topic, an at-least-once route
+    /// holds a durable subscription.
     pub address: Option<String>,
     /// The maximum number of unsettled deliveries. At a broker that locks messages, the route takes
     /// only as many as it can forward before their locks expire.
@@ -78,7 +79,8 @@ pub struct SourceConfig {
     /// `"next"`, or an offset (at Event Hubs, a sequence number). The route then continues at its
     /// stored position, until this key changes to `"first"` or an offset.
     pub stream_offset: Option<StreamOffset>,
-    /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`.
+    /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`. The
+    /// route stops if the broker does not confirm one.
     pub filters: BTreeMap<String, Argument>,
     /// The link's properties, such as `{ "rabbitmq:priority" = 5 }`.
     pub link_properties: BTreeMap<String, Argument>,
@@ -106,6 +108,9 @@ pub struct SinkConfig {
     pub sink_durability: Option<Durability>,
     /// Makes the route carry requests, and selects how replies return. The default is `dynamic`.
     pub reply: Option<ReplyVia>,
+    /// The properties and annotations with which senders may command the broker, such as
+    /// `_AMQ_DUPL_ID`. A name that ends in `*` is a prefix.
+    pub allow_headers: Vec<String>,
 }
 
 /// How the reply to a request returns.
@@ -132,6 +137,9 @@ pub struct NodeSource {
     /// Whether a message that is too large to buffer (128 MiB) stops the route and stays at the
     /// broker. Otherwise it is rejected, and its dead letter has no payload.
     pub stops_at_oversize: bool,
+    /// Whether the route stops if the broker keeps no durable subscription at a topic. Otherwise it
+    /// becomes at-most-once.
+    pub requires_subscription: bool,
     /// The topic of a message without a subject.
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
@@ -150,9 +158,20 @@ impl NodeSource {
             address: address.into(),
             from: SourceConfig::default(),
             stops_at_oversize: false,
+            requires_subscription: false,
             default_topic: Box::default(),
             removed_headers: HeaderNames::default(),
         }
+    }
+
+    pub(crate) fn is_at_most_once(&self) -> bool {
+        self.route.delivery == DeliveryClass::AtMostOnce
+    }
+
+    /// Returns whether a topic should collect messages while the route is disconnected. No
+    /// requester waits that long.
+    pub(crate) fn wants_subscription(&self) -> bool {
+        !self.is_at_most_once() && !self.route.is_request
     }
 }
 

@@ -11,6 +11,7 @@ use weida_bridge::{
 };
 
 use super::mapping::{PropertyMapper, ReplyTo};
+use super::wildcard::Wildcard;
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
 use crate::metrics::add;
@@ -103,8 +104,15 @@ impl Intake<'_> {
         let is_client = matches!(self.origin, Origin::Client);
         let subject = message.properties.subject.as_deref();
         let subject = subject.or_else(|| routing_key(message).filter(|_| !is_client));
-        if let Some(subject) = subject {
-            envelope.topic = Topic::new(&AMQP, subject);
+        // The subject of a JMS message is its `JMSType`, and its topic is in `to`.
+        let to = message.properties.to.as_deref().filter(|_| !is_client);
+        let matched = to.and_then(|to| Wildcard::of(self.address)?.topic(to));
+        if let Some(topic) = matched.or(subject) {
+            envelope.topic = Topic::new(&AMQP, topic);
+        }
+        let group = message.properties.group_id.as_deref();
+        if let Some(group) = group.filter(|group| !group.is_empty() && !self.route.is_request) {
+            envelope.ordering_key = Some(Bytes::copy_from_slice(group.as_bytes()));
         }
         let client_headers = match (self.route.add_client_headers, is_client) {
             (false, _) => Vec::new(),

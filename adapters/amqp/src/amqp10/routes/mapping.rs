@@ -26,17 +26,20 @@ use crate::amqp10::codec::{
     encode_body_header,
 };
 use crate::headers::add_gateway_headers;
-use crate::topic::{ERROR, PEER, outcome_of_error};
+use crate::topic::{ERROR, ERROR_PROPERTY, PEER, outcome_of_error};
 
 /// The subject of a reply, which has no topic.
 const SUBJECT: &str = "amqp.subject";
 /// The annotation with the time at which Azure Service Bus delivers an unsettled message again.
 pub(crate) const LOCKED_UNTIL: &str = "x-opt-locked-until";
+/// The annotation with the kind of node that `reply-to` names, in the JMS mapping of AMQP.
+pub(crate) const JMS_REPLY_TO: &str = "x-opt-jms-reply-to";
 
 /// Converts a responder's reply to the outcome of the request.
 pub(crate) fn to_outcome(message: Message, max_bytes: usize) -> Outcome {
     // Another gateway reports a failed request with this property.
-    let error = message.application_properties.get(ERROR);
+    let property = |name| message.application_properties.get(name);
+    let error = property(ERROR_PROPERTY).or_else(|| property(ERROR));
     let failure = error.and_then(Value::as_text).map(outcome_of_error);
     let has_payload = message.body_bytes() > 0;
     match (to_reply(message), failure) {
@@ -125,8 +128,13 @@ impl ReplyTo {
         })
     }
 
-    /// Encodes the reply, or an empty message with the reason for the failure.
+    /// Encodes the [`message`](Self::message).
     pub(crate) fn encode(&self, outcome: &Outcome) -> Bytes {
+        encode_message(&self.message(outcome))
+    }
+
+    /// Returns the reply, or an empty message with the reason for the failure.
+    pub(crate) fn message(&self, outcome: &Outcome) -> Message {
         let (mut message, failure) = match outcome {
             Outcome::Reply(reply) => (from_reply(reply), reply.failure),
             failed => (
@@ -138,7 +146,7 @@ impl ReplyTo {
             set_text(&mut message, ERROR, failure.as_str());
         }
         message.properties.correlation_id = self.correlation.clone();
-        encode_message(&message)
+        message
     }
 }
 

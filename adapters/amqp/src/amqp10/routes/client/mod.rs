@@ -5,6 +5,7 @@
 //! | `source`, `receiving_link` | the source: receives from an address |
 //! | `prefetch` | sizes the source's credit so that message locks do not expire |
 //! | `streams` | positions in RabbitMQ streams and Event Hubs partitions |
+//! | `subscriptions` | the names of durable subscriptions |
 //! | `replies` | sends replies to requesters at the broker |
 //! | `sink` | the sink: sends to an address and reports the broker's outcomes |
 //! | `outcomes` | maps the broker's outcomes and errors to route outcomes |
@@ -18,18 +19,21 @@ mod reserved;
 mod sink;
 mod source;
 mod streams;
+mod subscriptions;
 
 use tracing::warn;
-use weida_bridge::{ConnectionState, RouteId};
+use weida_bridge::{ConnectionState, HeaderNames, RouteId};
 
 use self::outcomes::Fault;
-use crate::amqp10::client::ClientError;
-use crate::amqp10::codec::Condition;
+use crate::amqp10::client::{ClientError, Product};
+use crate::amqp10::codec::{Condition, Message, Value};
+use crate::commands;
 use crate::metrics::BrokerMetrics;
 
 pub(crate) use reserved::node_name;
 pub(crate) use sink::{NodeWriter, rabbitmq_queue_address};
 pub(crate) use source::NodeReader;
+pub(crate) use subscriptions::{Subscription, may_be_topic, restore_subscriptions};
 
 /// How a route stopped using a connection without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +47,29 @@ pub(crate) enum ServeEnd {
     Interrupted,
 }
 
+/// Removes the headers that would command the broker, except those in `allowed`. Returns their
+/// number.
+fn remove_commands(message: &mut Message, product: Product, allowed: &HeaderNames) -> u64 {
+    let is_command = |name: &str| {
+        commands::AMQP10.contains(name)
+            || product == Product::BrokerJ && commands::BROKER_J.contains(&name)
+    };
+    let mut removed = 0;
+    for section in [
+        &mut message.application_properties,
+        &mut message.message_annotations,
+    ] {
+        if let Value::Map(pairs) = section {
+            let commands = pairs.extract_if(.., |(key, _)| {
+                key.as_text()
+                    .is_some_and(|name| is_command(name) && !allowed.contains(name))
+            });
+            removed += commands.count() as u64;
+        }
+    }
+    removed
+}
+
 /// Reports the end of a route's link, and halts the route if another connection took it over.
 fn link_ended(
     result: Result<ServeEnd, ClientError>,
@@ -50,7 +77,7 @@ fn link_ended(
     metrics: &BrokerMetrics,
     set_state: impl FnOnce(ConnectionState),
 ) -> Result<ServeEnd, ClientError> {
-    let Err(cause @ (ClientError::Detached(_) | ClientError::NotAQueue(_) | ClientError::Timeout)) =
+    let Err(cause @ (ClientError::Detached(_) | ClientError::Unsuitable(_) | ClientError::Timeout)) =
         &result
     else {
         return result;
@@ -74,10 +101,10 @@ fn link_ended(
     result
 }
 
-/// Returns whether the address does not exist, is of the wrong kind, or is denied to the login.
+/// Returns whether the address does not exist, does not suit the route, or is denied to the login.
 fn needs_operator(cause: &ClientError) -> bool {
     let fault = cause.error().map(Fault::of);
     matches!(fault, Some(Fault::Missing | Fault::Denied))
         || cause.is(Condition::NotAllowed)
-        || matches!(cause, ClientError::NotAQueue(_))
+        || matches!(cause, ClientError::Unsuitable(_))
 }

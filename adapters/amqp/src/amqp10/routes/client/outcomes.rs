@@ -98,7 +98,7 @@ impl EndCause {
             | ClientError::Lost
             | ClientError::Silent
             | ClientError::Timeout => Self::Lost,
-            ClientError::Protocol(_) | ClientError::Requested | ClientError::NotAQueue(_) => {
+            ClientError::Protocol(_) | ClientError::Requested | ClientError::Unsuitable(_) => {
                 Self::Gateway
             }
         }

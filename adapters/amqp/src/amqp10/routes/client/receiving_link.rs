@@ -17,17 +17,19 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
+use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
 
-use super::ServeEnd;
 use super::prefetch::{MessageLock, Prefetch};
 use super::replies::ReplySender;
 use super::source::NodeReader;
 use super::streams::StreamKind;
+use super::{ServeEnd, remove_commands};
 use crate::amqp10::client::{BrokerConnection, ClientError};
-use crate::amqp10::codec::DeliveryState;
+use crate::amqp10::codec::{DeliveryState, Message, Value};
 use crate::amqp10::routes::intake::decode;
-use crate::amqp10::routes::mapping::{ReplyTo, disposition, rejected};
+use crate::amqp10::routes::mapping::{
+    JMS_REPLY_TO, ReplyTo, disposition, encode_message, rejected,
+};
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::metrics::{add, gauge_value};
 use crate::stream::{StreamPosition, Verdict};
@@ -72,8 +74,8 @@ pub(super) struct ReceivingLink<'a> {
     unsettled_bytes: usize,
     /// Messages to release when the recall is complete.
     recalled: Vec<AckTag>,
-    /// Requests in the route, with the address for their reply.
-    requests: BTreeMap<AckTag, ReplyTo>,
+    /// Requests in the route, with the address for their reply and the JMS code for its kind.
+    requests: BTreeMap<AckTag, (ReplyTo, Option<u8>)>,
     replies: ReplySender,
     next_tag: AckTag,
 }
@@ -255,7 +257,8 @@ impl<'a> ReceivingLink<'a> {
         let tag = self.next_tag;
         self.next_tag += 1;
         // Event Hubs may send an event settled, but keeps it for the next link all the same.
-        let is_event = self.stream == Some(StreamKind::EventHub) && !reader.is_at_most_once();
+        let is_event =
+            self.stream == Some(StreamKind::EventHub) && !reader.config.is_at_most_once();
         // The transfer was in flight when the credit was withdrawn.
         let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
         let mut lock = None;
@@ -278,6 +281,7 @@ impl<'a> ReceivingLink<'a> {
                     self.apply_window(connection);
                 }
             }
+            let jms_kind = message.as_ref().ok().and_then(jms_reply_kind);
             let intake = reader.intake();
             let mut converted = intake.read((&delivery, message), now);
             if is_event {
@@ -285,7 +289,7 @@ impl<'a> ReceivingLink<'a> {
             }
             let reply_to = intake.push(&mut self.source, tag, converted, |_| {});
             self.requests
-                .extend(reply_to.map(|reply_to| (tag, reply_to)));
+                .extend(reply_to.map(|reply_to| (tag, (reply_to, jms_kind))));
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
@@ -313,17 +317,20 @@ impl<'a> ReceivingLink<'a> {
         if ack.action == AckAction::Requeue {
             return self.recalled.push(ack.tag);
         }
-        let Some(reply_to) = reply_to else {
+        let Some((reply_to, jms_kind)) = reply_to else {
             return self.settle(ack.tag, disposition(ack), connection);
         };
         let until = now + self.reader.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
-        let reply = reply_to.encode(&ack.outcome);
-        self.replies.push(ack.tag, reply_to.address, reply, until);
+        let mut reply = reply_to.message(&ack.outcome);
+        remove_commands(&mut reply, connection.product(), &HeaderNames::default());
+        let node = (reply_to.address, jms_kind);
+        self.replies
+            .push(ack.tag, node, encode_message(&reply), until);
     }
 
     /// Accepts the messages of an at-most-once route as soon as the route has admitted them.
     fn accept_admitted(&mut self, connection: &mut BrokerConnection) {
-        if !self.reader.is_at_most_once() || self.state != ReceiveState::Consuming {
+        if !self.reader.config.is_at_most_once() || self.state != ReceiveState::Consuming {
             return;
         }
         // Limit the number of pending replies, which grows if requesters do not receive them.
@@ -373,6 +380,13 @@ impl<'a> ReceivingLink<'a> {
         metrics.prefetch_used.dec();
         add(&metrics.nacked, state != DeliveryState::Accepted);
         connection.machine().settle(self.link, &delivery, state);
+    }
+}
+
+fn jms_reply_kind(request: &Message) -> Option<u8> {
+    match request.message_annotations.get(JMS_REPLY_TO)? {
+        Value::Byte(code) => u8::try_from(*code).ok(),
+        _ => None,
     }
 }
 

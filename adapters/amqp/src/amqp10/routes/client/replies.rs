@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::amqp10::client::BrokerConnection;
-use crate::amqp10::codec::{Attach, DeliveryState, Role, Source, Target};
+use crate::amqp10::client::{BrokerConnection, LinkRequest};
+use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::state::{Event, LinkId};
 
 /// The maximum number of reply links. A new one evicts the least recently used idle link, or waits.
@@ -48,6 +48,8 @@ struct ReplyLink {
 struct QueuedReply {
     request_tag: u64,
     address: Box<str>,
+    /// The JMS code for the kind of node, if the requester stated it.
+    jms_kind: Option<u8>,
     message: Bytes,
 }
 
@@ -69,7 +71,7 @@ impl ReplySender {
     pub(super) fn push(
         &mut self,
         request: u64,
-        address: Box<str>,
+        (address, jms_kind): (Box<str>, Option<u8>),
         message: Bytes,
         deadline: Instant,
     ) {
@@ -78,6 +80,7 @@ impl ReplySender {
         self.queued.push_back(QueuedReply {
             request_tag: request,
             address,
+            jms_kind,
             message,
         });
     }
@@ -109,7 +112,7 @@ impl ReplySender {
             let links = links.map(|(link, entry)| (*link, entry));
             let mut links = links.filter(|(_, entry)| entry.address == reply.address);
             let Some((link, reply_link)) = links.next() else {
-                can_attach = can_attach && self.attach(&reply.address, connection);
+                can_attach = can_attach && self.attach(&reply, connection);
                 self.queued.push_back(reply);
                 continue;
             };
@@ -129,8 +132,8 @@ impl ReplySender {
         }
     }
 
-    /// Attaches a link to `address`. Returns `false` if no session is available now.
-    fn attach(&mut self, address: &str, connection: &mut BrokerConnection) -> bool {
+    /// Attaches a link for `reply`. Returns `false` if no session is available now.
+    fn attach(&mut self, reply: &QueuedReply, connection: &mut BrokerConnection) -> bool {
         let machine = connection.machine();
         // A channel is about to become free, so do not evict another link.
         if !machine.can_begin_session() && machine.has_ending_sessions() {
@@ -160,14 +163,10 @@ impl ReplySender {
         };
         self.sequence += 1;
         let name = format!("{}.answers.{}", self.link_prefix, self.sequence);
-        let attach = Attach {
-            source: Some(Source::default()),
-            target: Some(Target::node(Some(address))),
-            ..Attach::new(&name, 0, Role::Sender)
-        };
-        if let Some(link) = machine.attach(session, attach, 0) {
+        let request = LinkRequest::reply_writer(&name, &reply.address, reply.jms_kind);
+        if let Some(link) = machine.attach(session, request.attach, 0) {
             let reply_link = ReplyLink {
-                address: address.into(),
+                address: reply.address.clone(),
                 session,
                 attached: false,
                 last_used: self.sequence,

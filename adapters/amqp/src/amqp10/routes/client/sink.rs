@@ -13,17 +13,15 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::{
-    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Outcome,
-    Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
+    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
+    HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
-use super::{ServeEnd, link_ended};
-use crate::amqp10::client::{BrokerConnection, ClientError};
-use crate::amqp10::codec::{
-    Attach, DeliveryState, ExpiryPolicy, Message, Role, SenderSettleMode, Source, Target, Value,
-};
+use super::{ServeEnd, link_ended, remove_commands};
+use crate::amqp10::client::{BrokerConnection, ClientError, LinkRequest, Product};
+use crate::amqp10::codec::{Condition, DeliveryState, Message, Value};
 use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
 use crate::amqp10::routes::listener::PendingRequests;
 use crate::amqp10::routes::mapping::{
@@ -39,8 +37,6 @@ const BATCH: usize = 64;
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 /// Link credit for replies.
 const REPLY_CREDIT: u32 = 256;
-/// Makes RabbitMQ create a reply address without a queue. Other brokers ignore it.
-const VOLATILE: &str = "rabbitmq:volatile-queue";
 /// How long a denied subject is rejected locally before the broker is asked again.
 const DENIED_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of denied subjects that are remembered.
@@ -57,6 +53,7 @@ pub(crate) struct NodeWriter {
     /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
     /// the same name.
     link_name: Box<str>,
+    allowed_headers: HeaderNames,
     /// Subjects that the broker denied by ending a session, with the entry's expiry and the reason.
     denied: HashMap<String, (Instant, String)>,
     /// The number of outcomes that remain until pipelining resumes.
@@ -67,7 +64,7 @@ pub(crate) struct NodeWriter {
 struct SendingLink<'a> {
     writer: &'a mut NodeWriter,
     link: LinkId,
-    is_rabbitmq: bool,
+    product: Product,
     /// The requests that wait for a reply.
     replies: Option<PendingRequests>,
     /// Taken from the route; waiting for the session window or the socket.
@@ -102,6 +99,7 @@ impl NodeWriter {
             sink: cx.sink(id)?,
             metrics: Arc::clone(metrics),
             link_name: format!("{container_id}.{id}.sender").into(),
+            allowed_headers: config.to.allow_headers.iter().map(String::as_str).collect(),
             denied: HashMap::new(),
             serial_remaining: 0,
             config,
@@ -143,26 +141,15 @@ impl NodeWriter {
             ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
         };
-        // Without a target address, each message names its own in `to`.
-        let target = Some(address).filter(|address| !address.contains(SUBJECT));
-        let attach = Attach {
-            source: Some(Source {
-                address: Some(route.id.as_str().into()),
-                ..Source::default()
-            }),
-            target: Some(Target::node(target)),
-            ..Attach::new(&self.link_name, 0, Role::Sender)
-        };
-        let (link, _) = connection
-            .attach(attach, self.config.to.queue.is_some())
-            .await?;
+        let request = LinkRequest::writer(&self.link_name, &self.config);
+        let (link, _) = connection.attach(request).await?;
         self.metrics.set_problem(&route.id, None);
         self.sink.set_state(ConnectionState::Connected);
         info!(route = %route.id, address, "destination ready");
         Ok(SendingLink {
             writer: self,
             link,
-            is_rabbitmq: connection.is_rabbitmq(),
+            product: connection.product(),
             replies,
             unsent: VecDeque::new(),
             in_flight: BTreeMap::new(),
@@ -177,18 +164,8 @@ impl NodeWriter {
         &self,
         connection: &mut BrokerConnection,
     ) -> Result<PendingRequests, ClientError> {
-        let attach = Attach {
-            snd_settle_mode: SenderSettleMode::Settled,
-            source: Some(Source {
-                dynamic: true,
-                expiry: ExpiryPolicy::LinkDetach,
-                capabilities: vec![VOLATILE.into()],
-                ..Source::default()
-            }),
-            target: Some(Target::node(None)),
-            ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
-        };
-        let (link, attach) = connection.attach(attach, false).await?;
+        let request = LinkRequest::reply_reader(&format!("{}.answers", self.link_name));
+        let (link, attach) = connection.attach(request).await?;
         connection.machine().set_credit_window(link, REPLY_CREDIT);
         connection.raise_discard_threshold(link, self.config.route.max_message_bytes);
         // Some brokers accept the link without creating an address.
@@ -369,6 +346,8 @@ impl SendingLink<'_> {
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
         let mut message = from_envelope(envelope, &subject, 0, now);
+        let removed = remove_commands(&mut message, self.product, &writer.allowed_headers);
+        add(&writer.metrics.headers_dropped, removed);
         let headers = &envelope.headers;
         let is_transient = [DURABLE, PERSISTENT]
             .iter()
@@ -439,7 +418,15 @@ impl SendingLink<'_> {
             Some(DeliveryState::Released) if config.route.is_request => {
                 Outcome::Dropped(DropCause::NoSubscriber)
             }
-            _ => not_accepted(state, &config.address, self.is_rabbitmq),
+            // An exchange with `unroutableMessageBehaviour = REJECT` has no matching binding.
+            Some(DeliveryState::Rejected(Some(error)))
+                if self.product == Product::BrokerJ
+                    && config.to.queue.is_none()
+                    && error.is(Condition::NotFound) =>
+            {
+                Outcome::Refused(Refusal::UnknownEndpoint)
+            }
+            _ => not_accepted(state, &config.address, self.product == Product::RabbitMq),
         };
         let is_unroutable = matches!(
             outcome,

@@ -6,24 +6,22 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use weida_bridge::{
-    ComponentContext, ConnectionState, DeliveryClass, RouteTableError, SessionRef, SourceHandle,
-};
+use tracing::{info, warn};
+use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SessionRef, SourceHandle};
 
 use super::receiving_link::ReceivingLink;
 use super::reserved::reply_node;
 use super::streams::{StreamKind, refuses_start};
+use super::subscriptions::may_be_topic;
 use super::{ServeEnd, link_ended};
-use crate::amqp10::client::{BrokerConnection, ClientError};
-use crate::amqp10::codec::{
-    Attach, Condition, DeliveryState, Role, SenderSettleMode, Source, Target, Value,
+use crate::amqp10::client::{
+    BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product, keeps_messages,
 };
-use crate::amqp10::config::broker::{NodeSource, SourceConfig};
+use crate::amqp10::codec::Condition;
+use crate::amqp10::config::broker::NodeSource;
 use crate::amqp10::config::listener::Body;
 use crate::amqp10::routes::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
-use crate::arguments::Argument;
 use crate::metrics::BrokerMetrics;
 use crate::stream::StreamPosition;
 
@@ -35,9 +33,8 @@ pub(crate) struct NodeReader {
     pub(super) source: SourceHandle,
     pub(super) metrics: Arc<BrokerMetrics>,
     session: Arc<SessionRef>,
-    /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
-    /// the same name.
-    pub(super) link_name: Box<str>,
+    /// The link name, which also names a durable subscription. It is set once the store is read.
+    pub(crate) link_name: Box<str>,
     /// The kind of stream that the address may be on the current connection.
     pub(super) stream: Option<StreamKind>,
     position: StreamPosition,
@@ -46,7 +43,6 @@ pub(crate) struct NodeReader {
 impl NodeReader {
     pub(crate) fn new(
         config: NodeSource,
-        container_id: &str,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         session: &Arc<SessionRef>,
@@ -56,7 +52,7 @@ impl NodeReader {
             source: cx.source(id)?,
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
-            link_name: format!("{container_id}.{id}.receiver").into(),
+            link_name: Box::default(),
             stream: None,
             position: StreamPosition::new(id.clone(), config.from.stream_offset),
             config,
@@ -82,7 +78,8 @@ impl NodeReader {
         if let Some(queue) = &self.config.from.queue {
             self.config.address = connection.queue_address(queue);
         }
-        self.stream = StreamKind::of(&self.config.address, connection.is_rabbitmq());
+        let is_rabbitmq = connection.product() == Product::RabbitMq;
+        self.stream = StreamKind::of(&self.config.address, is_rabbitmq);
         let result = self.read(connection, stop, drain).await;
         if self.stream == Some(StreamKind::EventHub) && result.as_ref().is_err_and(refuses_start) {
             self.position.on_refused();
@@ -141,42 +138,39 @@ impl NodeReader {
                 progress = connection.poll_io() => progress?,
             }
         }
-        let start = self.position.rewind(SystemTime::now());
-        let start = start.map(|start| StreamKind::filter(self.stream, start));
-        let (config, at_most_once) = (&self.config, self.is_at_most_once());
-        let attach = Attach {
-            snd_settle_mode: match at_most_once {
-                true => SenderSettleMode::Mixed,
-                false => SenderSettleMode::Unsettled,
-            },
-            source: Some(Source {
-                address: Some(config.address.clone()),
-                outcomes: DeliveryState::OUTCOMES.map(Box::from).into(),
-                filter: filters(&config.from, start),
-                ..Source::default()
-            }),
-            target: Some(Target::node(Some(config.route.id.as_str()))),
-            properties: symbol_map(
-                config
-                    .from
-                    .link_properties
-                    .iter()
-                    .map(|(name, value)| (&**name, to_value(value))),
-            ),
-            ..Attach::new(&self.link_name, 0, Role::Receiver)
-        };
-        let (link, _) = connection
-            .attach(attach, config.from.queue.is_some())
-            .await?;
+        let mut request = LinkRequest::reader(&self.link_name, &self.config);
+        if let Some(start) = self.position.rewind(SystemTime::now()) {
+            let (name, value) = StreamKind::filter(self.stream, start);
+            // In a stream, the offsets of the messages show where the link has started.
+            request.set_filter(name, value, self.stream.is_none());
+        }
+        let (config, address) = (&self.config, &*self.config.address);
+        let (route, is_rabbitmq) = (&config.route.id, connection.product() == Product::RabbitMq);
+        let wants_subscription = config.wants_subscription() && may_be_topic(&config.from, address);
+        // RabbitMQ has no durable subscriptions, and would declare a queue with this durability.
+        let is_durable = wants_subscription && !is_rabbitmq;
+        if is_durable {
+            request.set_durable();
+        }
+        let (link, response) = connection.attach(request).await?;
+        let is_volatile = wants_subscription
+            && match is_rabbitmq {
+                true => address.starts_with("/exchange/") || address.starts_with("/topic/"),
+                false => !response.source.as_ref().is_some_and(keeps_messages),
+            };
+        if is_volatile && config.requires_subscription {
+            return Err(ClientError::Unsuitable(LinkMismatch::NotDurable));
+        }
+        if is_volatile {
+            warn!(%route, address, "durable subscription not confirmed; delivery is at-most-once");
+        }
+        self.source.set_volatile(is_volatile);
         connection.raise_discard_threshold(link, config.route.max_message_bytes);
-        self.metrics.set_problem(&config.route.id, None);
+        self.metrics.set_problem(route, None);
         self.set_state(ConnectionState::Connected);
-        info!(route = %config.route.id, address = %config.address, "source ready");
+        let subscription = is_durable.then_some(&*self.link_name);
+        info!(%route, %address, subscription, "source ready");
         Ok(link)
-    }
-
-    pub(super) fn is_at_most_once(&self) -> bool {
-        self.config.route.delivery == DeliveryClass::AtMostOnce
     }
 
     pub(super) fn intake(&self) -> Intake<'_> {
@@ -191,46 +185,5 @@ impl NodeReader {
             reserved_headers_removed: &self.metrics.reserved_headers_removed,
             headers_dropped: &self.metrics.headers_dropped,
         }
-    }
-}
-
-/// Returns the configured filters, with the filter `start` in place of any of the same name.
-fn filters(config: &SourceConfig, start: Option<(&str, Value)>) -> Value {
-    let replaced = start.as_ref().map(|(name, _)| *name);
-    let configured = config
-        .filters
-        .iter()
-        .map(|(name, value)| (&**name, to_value(value)));
-    let all = configured
-        .filter(|(name, _)| Some(*name) != replaced)
-        .chain(start);
-    symbol_map(all.map(|(name, value)| {
-        (
-            name,
-            Value::Described(Box::new((Value::Symbol(name.into()), value))),
-        )
-    }))
-}
-
-/// Returns a map with symbol keys, or null if there are no entries.
-fn symbol_map<'a>(entries: impl Iterator<Item = (&'a str, Value)>) -> Value {
-    let pairs: Vec<_> = entries
-        .map(|(name, value)| (Value::Symbol(name.into()), value))
-        .collect();
-    match pairs.is_empty() {
-        true => Value::Null,
-        false => Value::Map(pairs),
-    }
-}
-
-fn to_value(argument: &Argument) -> Value {
-    let string = |text: &String| Value::String(text.as_str().into());
-    match argument {
-        Argument::Text(text) => string(text),
-        Argument::Integer(number) => {
-            i32::try_from(*number).map_or(Value::Long(*number), Value::Int)
-        }
-        Argument::Bool(flag) => Value::Boolean(*flag),
-        Argument::List(texts) => Value::List(texts.iter().map(string).collect()),
     }
 }

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
 
-use super::LOCKED_UNTIL;
 use super::body::{read_body, write_body};
 use super::value_text::{from_text, to_text};
+use super::{JMS_REPLY_TO, LOCKED_UNTIL};
 use crate::amqp10::codec::{Message, Value};
+use crate::commands::CC_ANNOTATION;
 use crate::headers::{
     ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
     DURABLE, EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
@@ -18,7 +19,7 @@ use crate::headers::{
 };
 use crate::metrics::DroppedHeaders;
 use crate::stream::STREAM_OFFSET;
-use crate::topic::{VIA, is_forged};
+use crate::topic::{VIA, VIA_PROPERTY, is_forged, property_name};
 
 const TO: &str = "amqp.to";
 const ABSOLUTE_EXPIRY_TIME: &str = "amqp.absolute-expiry-time";
@@ -26,8 +27,6 @@ const GROUP_ID: &str = "amqp.group-id";
 const GROUP_SEQUENCE: &str = "amqp.group-sequence";
 const REPLY_TO_GROUP_ID: &str = "amqp.reply-to-group-id";
 const FOOTER_PREFIX: &str = "amqp.footer.";
-/// The annotation that adds routing keys at RabbitMQ.
-const CC_ANNOTATION: &str = "x-cc";
 
 /// Maps an incoming message's properties and body into an envelope.
 pub(crate) struct PropertyMapper<'a> {
@@ -61,7 +60,7 @@ impl PropertyMapper<'_> {
         self.push_properties(message, headers)?;
         for (name, value) in entries(&message.application_properties, &mut dropped.others) {
             match (name, value.as_text()) {
-                (VIA, Some(text)) if self.is_from_broker => {
+                (VIA | VIA_PROPERTY, Some(text)) if self.is_from_broker => {
                     envelope.via = Via::parse(text).unwrap_or_default();
                 }
                 _ if name == VIA || is_forged(name) => dropped.reserved += 1,
@@ -78,6 +77,7 @@ impl PropertyMapper<'_> {
                 ("x-exchange", Some("")) | ("x-routing-key" | STREAM_OFFSET | LOCKED_UNTIL, _)
                     if self.is_from_broker => {}
                 ("x-exchange", _) if self.is_from_broker => self.push(headers, EXCHANGE, value)?,
+                (JMS_REPLY_TO, _) if self.is_request => {}
                 _ if !is_forwarded(name) => dropped.reserved += 1,
                 _ => self.push(headers, &format!("{ANNOTATION_PREFIX}{name}"), value)?,
             }
@@ -225,8 +225,9 @@ pub(crate) fn from_envelope(
     message
 }
 
-/// Sets an application property, replacing one of the same name.
-pub(super) fn set_text(message: &mut Message, name: &str, text: &str) {
+/// Sets one of the gateway's own application properties, replacing one of the same name.
+pub(super) fn set_text(message: &mut Message, header: &str, text: &str) {
+    let name = &*property_name(header);
     let section = &mut message.application_properties;
     if let Value::Map(pairs) = section {
         pairs.retain(|(key, _)| key.as_text() != Some(name));

@@ -208,7 +208,7 @@ fn dead_letter_has_its_reason_and_does_not_expire() {
     let property = |name| {
         message
             .application_properties
-            .get(&format!("x-weida-{name}"))
+            .get(&format!("x_weida_{name}"))
             .cloned()
     };
     assert_eq!(

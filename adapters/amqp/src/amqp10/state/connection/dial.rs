@@ -233,6 +233,11 @@ impl Connection {
             Phase::AwaitingSaslHeader => (ProtocolHeader::Sasl, Phase::AwaitingMechanisms),
             _ => (ProtocolHeader::Amqp, Phase::AwaitingBrokerOpen),
         };
+        if input.starts_with(b"AMQP\0\0\x09\x01") {
+            let description = "the broker speaks AMQP 0-9-1, not 1.0; set `protocol = \"amqp091\"` \
+                               in its `[[broker]]` table";
+            return Err(ProtocolViolation::new(Condition::FramingError, description));
+        }
         match ProtocolHeader::take(input) {
             Ok(None) => return Ok(false),
             Ok(Some(header)) if header == expected => {}
