@@ -393,7 +393,12 @@ fn cookbook_recipes_are_valid() {
     for name in ["curve.key", "curve.allowed"] {
         write_secret(&folder.path().join(name), &format!("{CURVE}\n"));
     }
-    for name in ["rabbitmq.password", "nats.password", "webhook.token"] {
+    for name in [
+        "artemis.password",
+        "rabbitmq.password",
+        "nats.password",
+        "webhook.token",
+    ] {
         write_secret(&folder.path().join(name), "s3cret\n");
     }
     let mut read = 0;

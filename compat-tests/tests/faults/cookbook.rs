@@ -298,6 +298,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| text.contains("[[route]]"))
         // These need JSON payloads. `gateway/tests/config/expressions.rs` runs them.
         .filter(|text| !text.contains("weida-gateway routes test"))
+        // `compat-tests/tests/java/brokers.rs` runs these.
+        .filter(|text| !text.contains("artemis.example"))
     {
         let (number, _) = section.split_once('.').unwrap();
         if only.as_ref().is_some_and(|only| only != number) {

@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod brokers;
 #[expect(dead_code, reason = "shared with the scenario tests")]
 #[path = "../shared/harness.rs"]
 mod harness;
