@@ -1,32 +1,58 @@
 //! Drives rumqttc. Its MQTT 3.1.1 and 5.0 clients have the same API in different modules.
 
 use std::collections::{HashMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 use super::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT};
 
-/// Returns the host and transport for a listener. The host is a URL or a path where rumqttc
+/// Returns the host, port and transport for a listener. The host is a URL or a path where rumqttc
 /// requires one.
-fn address(options: &Connect) -> (String, rumqttc::Transport) {
+async fn address(options: &Connect, tasks: &mut JoinSet<()>) -> (String, u16, rumqttc::Transport) {
     use rumqttc::Transport;
     let listener = &options.listener;
     if let Some(socket) = &listener.socket {
-        return (socket.to_str().unwrap().to_owned(), Transport::Unix);
+        return (socket.to_str().unwrap().to_owned(), 0, Transport::Unix);
     }
-    let ca = listener
-        .ca
-        .as_ref()
-        .map(|path| std::fs::read(path).unwrap());
-    let url = |scheme| format!("{scheme}://localhost:{}/mqtt", listener.port);
-    let host = "localhost".to_owned();
-    match (ca, listener.websocket) {
-        (None, false) => (host, Transport::Tcp),
-        (Some(ca), false) => (host, Transport::tls(ca, None, None)),
-        (None, true) => (url("ws"), Transport::Ws),
-        (Some(ca), true) => (url("wss"), Transport::wss(ca, None, None)),
+    let port = match &listener.ca {
+        Some(ca) => tls_tunnel(ca, listener.port, tasks).await,
+        None => listener.port,
+    };
+    match listener.websocket {
+        false => ("127.0.0.1".to_owned(), port, Transport::Tcp),
+        true => (format!("ws://127.0.0.1:{port}/mqtt"), port, Transport::Ws),
     }
+}
+
+/// Returns a port that carries one connection to `port` over TLS, because rumqttc is built without.
+async fn tls_tunnel(ca: &Path, port: u16, tasks: &mut JoinSet<()>) -> u16 {
+    let mut roots = rustls::RootCertStore::empty();
+    roots
+        .add(CertificateDer::from_pem_file(ca).unwrap())
+        .unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider);
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = config.with_root_certificates(roots).with_no_client_auth();
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let handshake =
+        TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), stream);
+    let mut gateway = handshake.await.unwrap();
+    let entrance = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = entrance.local_addr().unwrap().port();
+    tasks.spawn(async move {
+        let (mut client, _) = entrance.accept().await.unwrap();
+        drop(tokio::io::copy_bidirectional(&mut client, &mut gateway).await);
+    });
+    port
 }
 
 macro_rules! peer {
@@ -43,6 +69,7 @@ macro_rules! peer {
             pub(super) struct Client {
                 pub(super) requests: library::AsyncClient,
                 connection: library::EventLoop,
+                _tunnel: JoinSet<()>,
                 pub(super) messages: VecDeque<Message>,
             }
 
@@ -52,8 +79,9 @@ macro_rules! peer {
 
             impl Client {
                 pub(super) async fn open(id: &str, connect: &Connect) -> Self {
-                    let (host, transport) = address(connect);
-                    let mut options = library::MqttOptions::new(id, host, connect.listener.port);
+                    let mut tunnel = JoinSet::new();
+                    let (host, port, transport) = address(connect, &mut tunnel).await;
+                    let mut options = library::MqttOptions::new(id, host, port);
                     options.set_transport(transport);
                     options.set_keep_alive(Duration::from_secs(30));
                     let configure: fn(&mut library::MqttOptions, &Connect) = $configure;
@@ -63,6 +91,7 @@ macro_rules! peer {
                         requests,
                         connection,
                         messages: VecDeque::new(),
+                        _tunnel: tunnel,
                     };
                     client
                         .wait_for(|event| match event {
