@@ -3,6 +3,7 @@
 //! Every configuration offers TLS 1.2 and 1.3 with the `ring` provider. The process-wide default
 //! provider is neither used nor set.
 
+mod ecdsa;
 pub(crate) mod verifier;
 
 use std::io;
@@ -197,7 +198,10 @@ pub(crate) fn parse_pem<T: PemObject>(
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(CryptoProvider {
+        signature_verification_algorithms: *ecdsa::ALGORITHMS,
+        ..ring::default_provider()
+    })
 }
 
 /// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
