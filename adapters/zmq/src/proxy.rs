@@ -174,8 +174,8 @@ impl ProxyControl {
 /// Between an XSUB and an XPUB socket, a publisher that the XSUB socket has connected to may
 /// [refuse](XPubSocket::refuse) a subscription. The proxy then reconnects, and refuses the
 /// subscribers of that prefix with the same reason, for a minute. The other subscribers stay
-/// connected, but miss what is published while the proxy reconnects. If several prefixes can be the
-/// cause, they are withheld for a few seconds, until the proxy has found the right one.
+/// connected, but miss what is published while the proxy reconnects. Prefixes that can be the
+/// cause are withheld for a few seconds, until the proxy has found the right one.
 ///
 /// # Errors
 ///

@@ -1,8 +1,9 @@
 //! Keeps a proxy running when a publisher refuses the subscription of one of its subscribers.
 //!
 //! All subscribers share the proxy's connection to the publisher, and `ERROR` does not name a
-//! prefix. So the proxy withdraws the suspects, connects again, and sends half of them at a time,
-//! until one prefix is refused alone. It then refuses the subscribers of that prefix.
+//! prefix. So the proxy withdraws the newest prefixes and connects again. If it is still refused, it
+//! withdraws all. It then sends half of the suspects at a time, until one prefix is refused alone,
+//! and refuses the subscribers of that prefix.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -39,6 +40,10 @@ pub(super) struct Upstream<'a> {
     denied: VecDeque<(Bytes, Instant, String)>,
     /// When to reconnect and to send the next group. `None` unless a refusal is being handled.
     next_step: Option<Instant>,
+    /// Whether the next step only reconnects, to show that the remaining subscriptions are accepted.
+    needs_control: bool,
+    /// Whether the last step has sent a group of suspects.
+    is_trial: bool,
     /// Whether the XSUB socket has no publisher until the next step.
     is_cut_off: bool,
 }
@@ -59,6 +64,8 @@ impl<'a> Upstream<'a> {
             suspects: VecDeque::new(),
             denied: VecDeque::new(),
             next_step: None,
+            needs_control: false,
+            is_trial: false,
             is_cut_off: false,
         })
     }
@@ -127,12 +134,16 @@ impl<'a> Upstream<'a> {
         }
         let (mut core, now) = (self.xsub.core(), Instant::now());
         let has_forwarded = !self.recent.is_empty();
+        let may_have_forgotten = self.recent.len() == MAX_REMEMBERED;
         let recent = self.recent.drain(..);
         let recent = recent.filter_map(|(prefix, at)| (at.elapsed() < PROBATION).then_some(prefix));
         let mut suspects = core.withdraw_subscriptions(recent);
-        if suspects.is_empty() {
+        // An older subscription can be the cause, unless a search has just seen those accepted.
+        self.needs_control = !std::mem::take(&mut self.is_trial);
+        if suspects.is_empty() || may_have_forgotten {
+            self.needs_control = false;
             let all: Vec<_> = core.own_prefixes().cloned().collect();
-            suspects = core.withdraw_subscriptions(all);
+            suspects.extend(core.withdraw_subscriptions(all));
         }
         drop(core);
         let Some(middle) = suspects.keys().nth(suspects.len() / 2).cloned() else {
@@ -142,7 +153,9 @@ impl<'a> Upstream<'a> {
             }
             return;
         };
-        if suspects.len() == 1 {
+        if self.needs_control {
+            self.suspects.push_front(suspects);
+        } else if suspects.len() == 1 {
             (self.xpub.core()).refuse_subscribers(&middle, &error.detail, now);
             remember(&mut self.denied, (middle, now, error.detail));
         } else {
@@ -153,8 +166,10 @@ impl<'a> Upstream<'a> {
     }
 
     fn step(&mut self) {
-        let (has_reconnected, group) = (self.xsub.reconnect_refused(), self.suspects.pop_front());
-        self.is_cut_off = false;
+        let is_control = std::mem::take(&mut self.needs_control);
+        let has_reconnected = self.xsub.reconnect_refused() || is_control;
+        let group = self.suspects.pop_front_if(|_| !is_control);
+        (self.is_cut_off, self.is_trial) = (false, group.is_some());
         self.next_step = (has_reconnected || group.is_some()).then(|| Instant::now() + PROBATION);
         for (prefix, count) in group.into_iter().flatten() {
             (0..count).for_each(|_| self.subscribe(prefix.clone()));

@@ -230,18 +230,25 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
             sub.connect(&subscribers).unwrap();
             sub
         };
-        let refusals = std::cell::Cell::new(0);
+        let (refusals, revoked) = (std::cell::Cell::new(0), std::cell::Cell::new(false));
         let publish = async {
             loop {
                 match tokio::time::timeout(Duration::from_millis(10), publisher.recv()).await {
-                    Ok(Ok(XPubEvent::Subscribe { prefix, token, .. })) if prefix != "secret" => {
+                    Ok(Ok(XPubEvent::Subscribe { prefix, token, .. }))
+                        if prefix != "secret"
+                            && (prefix != "news" || !revoked.get())
+                            && (prefix != "other" || revoked.replace(true)) =>
+                    {
                         publisher.admit(token, prefix);
                     }
                     Ok(Ok(XPubEvent::Subscribe { .. })) => {
                         refusals.set(refusals.get() + 1);
                         drop(publisher.refuse("not allowed"));
                     }
-                    _ => publisher.send("news").await.unwrap(),
+                    _ => {
+                        publisher.send("news").await.unwrap();
+                        publisher.send("other").await.unwrap();
+                    }
                 }
             }
         };
@@ -259,6 +266,14 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
             assert_eq!(counts[0], counts[1], "the proxy remembers the refusal");
             while reader.try_recv().is_ok() {}
             assert_eq!(with_timeout(reader.recv()).await.unwrap().first(), "news");
+
+            // The publisher revokes "news" when "other" arrives, which is not to blame.
+            let innocent = subscribe("other");
+            while with_timeout(reader.recv()).await.is_ok() {}
+            assert_eq!(
+                with_timeout(innocent.recv()).await.unwrap().first(),
+                "other"
+            );
         };
         tokio::select! {
             result = proxy(&front, &back, None) => panic!("the proxy has ended: {result:?}"),
