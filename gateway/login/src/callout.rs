@@ -66,6 +66,8 @@ pub(crate) enum CalloutError {
     Status(StatusCode),
     #[error("expected a JSON object with a boolean `allow` and a valid user name")]
     Body,
+    #[error("{}", claims::TOO_MANY)]
+    TooManyClaims,
 }
 
 #[derive(Deserialize)]
@@ -182,7 +184,10 @@ pub(crate) fn parse_response(
     }
     let user = decision.user.as_deref().unwrap_or(user);
     let identity = claims::identity(user, &decision.claims.unwrap_or_default());
-    let identity = identity.ok_or(CalloutError::Body)?;
+    let identity = identity.map_err(|error| match error {
+        claims::IdentityError::User => CalloutError::Body,
+        claims::IdentityError::TooManyClaims => CalloutError::TooManyClaims,
+    })?;
     Ok(Some(match decision.expires_in {
         Some(seconds) => {
             identity.with_expiry(SystemTime::now() + Duration::from_secs(seconds.into()))

@@ -203,8 +203,11 @@ impl Issuer {
         // The connection ends at `exp`, so the clock skew does not apply to it.
         let expiry = expiry.filter(|expiry| SystemTime::now() < *expiry);
         let user = text(&self.config.user_claim);
-        let identity = user.and_then(|user| claims::identity(user, claims));
-        let identity = identity.ok_or(LoginError::Denied("the token has no valid user name"))?;
+        let identity = claims::identity(user.unwrap_or_default(), claims);
+        let identity = identity.map_err(|error| match error {
+            claims::IdentityError::User => LoginError::Denied("the token has no valid user name"),
+            claims::IdentityError::TooManyClaims => LoginError::Denied(claims::TOO_MANY),
+        })?;
         let audience = match claims.get("aud") {
             Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).collect(),
             _ => Vec::from_iter(text("aud")),
