@@ -67,6 +67,14 @@ impl Pattern for AddressPattern {
         }
     }
 
+    fn to_lowercase(&self) -> Self {
+        let topic = self.topic.as_deref().map(str::to_ascii_lowercase);
+        Self {
+            topic: topic.map(Into::into),
+            ..self.clone()
+        }
+    }
+
     fn widen(text: &str) -> String {
         let (address, topic) = text.split_once(TOPIC).unwrap_or((text, "#"));
         let words = topic.split('.').map(|word| match word.contains(UNKNOWN) {

@@ -81,6 +81,10 @@ impl Pattern for Filter {
         !adds_dollar && !value.contains(['/', '+', '#', '\0'])
     }
 
+    fn to_lowercase(&self) -> Self {
+        Self(self.0.to_ascii_lowercase().into())
+    }
+
     fn widen(text: &str) -> String {
         let widen = |level| match str::contains(level, UNKNOWN) {
             true => "+",

@@ -26,6 +26,11 @@ impl Pattern for TopicFilter {
         !adds_dollar && !value.contains(['/', '+', '#', '\0'])
     }
 
+    fn to_lowercase(&self) -> Self {
+        let lower = self.as_str().to_ascii_lowercase();
+        <Self as Pattern>::parse(&lower).unwrap_or_else(|_| self.clone())
+    }
+
     fn widen(text: &str) -> String {
         let levels = text.split('/').map(|level| match level.contains(UNKNOWN) {
             true => "+",

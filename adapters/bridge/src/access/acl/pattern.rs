@@ -50,6 +50,13 @@ pub trait Pattern: Sized + Clone {
     /// Returns how much of `subscription` the pattern matches.
     fn covers(&self, subscription: Self::Subscription<'_>) -> Coverage;
 
+    /// Returns the pattern with the ASCII letters of its topic in lower case. A syntax that is used
+    /// with [`may_route`](super::Permissions::may_route) must override this.
+    #[must_use]
+    fn to_lowercase(&self) -> Self {
+        self.clone()
+    }
+
     /// Returns a text that all matching topics start with. A longer one saves work.
     fn topic_prefix(&self) -> &str {
         ""

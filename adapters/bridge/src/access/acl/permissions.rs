@@ -181,10 +181,10 @@ impl<P: Pattern> Permissions<P> {
             let topic = name.get(1..).filter(|_| is_path);
             matches(pattern, name)
                 || topic.is_some_and(|topic| {
-                    let lower = name.to_ascii_lowercase();
-                    [topic, &lower, &lower[1..]]
-                        .iter()
-                        .any(|name| matches(pattern, name))
+                    let (folded, lower) = (pattern.to_lowercase(), name.to_ascii_lowercase());
+                    matches(pattern, topic)
+                        || matches(&folded, &lower)
+                        || matches(&folded, &lower[1..])
                 })
         };
         let mut matching = denied.iter().filter(|pattern| matches(pattern, &name));

@@ -25,6 +25,10 @@ impl Pattern for Filter {
         !value.contains(['/', '+', '#'])
     }
 
+    fn to_lowercase(&self) -> Self {
+        Self(self.0.to_ascii_lowercase())
+    }
+
     fn widen(text: &str) -> String {
         text.replace(UNKNOWN, "+")
     }
@@ -225,4 +229,19 @@ fn client_cannot_have_a_route_map_its_message_to_a_denied_name() {
         let allowed = permissions.may_route(&route, &envelope, |filter, name| filter.matches(name));
         assert_eq!(allowed, expected, "{topic} by {template}");
     }
+    let permissions = ann(&[("user:*", "deny_publish = ['Admin/#']")]);
+    let paths = crate::TopicSyntax::new('/').http_path();
+    let route = Route {
+        source_syntax: &MQTT,
+        filters: vec!["#".into()],
+        ..Route::new(
+            RouteId::new("r"),
+            Template::parse("/{topic}", &paths).unwrap(),
+        )
+    };
+    let allowed = ["admin/x", "ADMIN/x", "other/x"].map(|topic| {
+        let envelope = Envelope::new(Topic::new(&MQTT, topic), "x".into(), Instant::now());
+        permissions.may_route(&route, &envelope, |filter, name| filter.matches(name))
+    });
+    assert_eq!(allowed, [false, false, true]);
 }

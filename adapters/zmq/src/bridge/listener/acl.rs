@@ -27,6 +27,10 @@ impl Pattern for Prefix {
         !value.contains(['.', '/', separator.unwrap_or('.')])
     }
 
+    fn to_lowercase(&self) -> Self {
+        Self(self.0.to_ascii_lowercase().into())
+    }
+
     fn widen(text: &str) -> String {
         text.split(UNKNOWN).next().unwrap_or_default().to_owned()
     }
