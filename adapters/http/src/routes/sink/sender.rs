@@ -279,9 +279,9 @@ fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
     let mut headers = headers::read(fields).map_err(too_large)?;
     // An error may repeat the request's secrets, which the requester must not learn.
     let secrets = &response.secrets;
-    headers.retain(|name, value| name != headers::STATUS && secrets.redact(value) == value);
+    headers.retain(|name, value| name != headers::STATUS && secrets.redact_reply(value) == value);
     let payload = match str::from_utf8(&response.body) {
-        Ok(text) if !status.is_success() => secrets.redact(text).into(),
+        Ok(text) if !status.is_success() => secrets.redact_reply(text).into(),
         _ => response.body.into(),
     };
     headers
