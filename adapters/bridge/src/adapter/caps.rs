@@ -140,6 +140,8 @@ pub struct SourceCaps {
     /// The topic prefixes that the source subscribes to, for a protocol without wildcards. Empty
     /// means all topics.
     pub prefixes: Vec<String>,
+    /// Whether the topics are the paths of requests, whose trailing `/` an HTTP destination keeps.
+    pub topics_are_paths: bool,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
@@ -213,6 +215,7 @@ impl SourceCaps {
             syntax,
             filters: Vec::new(),
             prefixes: Vec::new(),
+            topics_are_paths: false,
             acks: Support::Yes,
             acks_in_order: false,
             redelivers: Support::Yes,

@@ -540,6 +540,13 @@ mod tests {
             assert_eq!(name.ok().as_deref(), expected, "{template}");
             assert!(route.render(&route.topic, &envelope).is_ok(), "as a key");
         }
+        envelope.topic = Topic::new(&MQTT, "a//b/");
+        for (keep, expected) in [(true, "/a/%%/b/"), (false, "/a/%%/b/%%")] {
+            let mut route = route(&MQTT, "#", "/{topic}", &PATHS);
+            route.topic = route.topic.keep_trailing_slash(keep);
+            let name = route.destination_name(&envelope, &ReservedNames::NONE);
+            assert_eq!(name.ok().as_deref(), Some(expected));
+        }
     }
 
     #[test]

@@ -109,6 +109,7 @@ impl Adapter for HttpListener {
         let mut methods = cx.instance().common.auth.iter();
         SourceCaps {
             filters: source.topic.to_vec(),
+            topics_are_paths: true,
             can_retain_undeliverable: false,
             has_user_names: methods.any(|method| *method != AuthMethod::Anonymous),
             ..SourceCaps::new(&TOPICS)

@@ -254,6 +254,7 @@ impl<'a> RouteLoader<'a> {
             ordering_key.and_then(|text| template(text, &WEIDA, section.value("ordering_key")));
         let text = sink.template.as_deref().unwrap_or("{topic}");
         let topic = template(text, sink.syntax, to.section.value(sink.template_key))?;
+        let topic = topic.keep_trailing_slash(source.topics_are_paths);
         let max_message_bytes = options
             .max_message_bytes
             .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);

@@ -49,6 +49,7 @@ pub struct Template {
     syntax: TopicSyntax,
     text: Box<str>,
     segments: Vec<Segment>,
+    keeps_trailing_slash: bool,
 }
 
 impl Template {
@@ -72,6 +73,7 @@ impl Template {
             syntax: *syntax,
             text: text.into(),
             segments,
+            keeps_trailing_slash: false,
         };
         template.check_literals()?;
         Ok(template)
@@ -84,7 +86,16 @@ impl Template {
             syntax: *syntax,
             text: "{topic}".into(),
             segments: vec![Segment::Topic],
+            keeps_trailing_slash: false,
         }
+    }
+
+    /// Sets whether an HTTP path that ends in `{topic}` or `{rest}` keeps the `/` at the end of the
+    /// source's name. By default, that empty level is escaped like any other.
+    #[must_use]
+    pub const fn keep_trailing_slash(mut self, keep: bool) -> Self {
+        self.keeps_trailing_slash = keep && self.syntax.is_http_path;
+        self
     }
 
     /// Returns whether this is the template `{topic}`.
@@ -253,6 +264,13 @@ impl Template {
                     }
                 }
             }
+        }
+        if self.keeps_trailing_slash
+            && matches!(self.segments.last(), Some(Segment::Topic | Segment::Rest))
+            && captures.name.ends_with('/')
+            && out.ends_with("/%%")
+        {
+            out.truncate(out.len() - "%%".len());
         }
         if segments == 0 {
             return Err(NameError::Empty);
