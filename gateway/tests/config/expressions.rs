@@ -239,6 +239,18 @@ fn diagnostics_point_into_the_expression() {
             "to = { broker = 'b', topic = '{meta.id}' }\nheaders.compute.id = 'json.id'",
             "'{meta.id}'",
         ),
+        (
+            "to = { broker = 'b', topic = '{meta.id}' }\nheaders.compute.Id = 'json.id'",
+            "'{meta.id}'",
+        ),
+        (
+            "to = { broker = 'b', topic = '{meta.id}' }\nheaders.set.Id = '1'",
+            "'{meta.id}'",
+        ),
+        (
+            "to = { broker = 'b', topic = '{meta.id}' }\nheaders.remove = ['I*']",
+            "'{meta.id}'",
+        ),
     ] {
         let text = format!("{BROKERS}{keys}");
         let report = load_with(&text, &[]).unwrap_err();

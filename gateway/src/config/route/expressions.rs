@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
-use weida_bridge::{Template, report};
+use weida_bridge::{HeaderNames, Template, report};
 use weida_expr::{Expression, Expressions, Pipeline};
 
 use super::guarantee::RouteDraft;
@@ -72,14 +72,7 @@ pub(super) fn compile_route(
             "this is literal text, so all messages get the same ordering key";
             help: "write \"{{{key}}}\"");
     }
-    // `deny_publish` and loop detection build the name before the headers are computed.
-    for (name, expression) in &options.headers.compute {
-        if destination.as_str().contains(&format!("{{meta.{name}}}")) {
-            report!(out, error "E058" at draft.to.section.value(draft.sink.template_key),
-                "a name cannot use the computed header {name:?}";
-                help: "replace `{{meta.{name}}}` with `{{{expression}}}`");
-        }
-    }
+    check_replaced_headers(draft, destination, out);
     let mut compile_key =
         |key: &str, text: Option<&String>| compile(text?, section.value(key), out);
     let when = compile_key("when", options.when.as_ref());
@@ -116,6 +109,30 @@ pub(super) fn compile_route(
         options.headers.content_type.as_deref(),
         max_message_bytes,
     )
+}
+
+/// Reports each `{meta.NAME}` of the destination whose header the route replaces or removes.
+fn check_replaced_headers(draft: &RouteDraft, destination: &Template, out: &mut Diagnostics) {
+    let (headers, is_http) = (&draft.options.headers, destination.syntax().is_http_path());
+    for name in destination.header_names() {
+        let location = draft.to.section.value(draft.sink.template_key);
+        let covers = |key: &String| {
+            HeaderNames::from_iter([key.as_str()]).contains_any_spelling(name, is_http)
+        };
+        let mut deleting = headers.set.keys().chain(&headers.remove);
+        // `deny_publish` and loop detection build the name before the headers are computed.
+        if let Some((key, expression)) = headers.compute.iter().find(|(key, _)| covers(key)) {
+            report!(out, error "E058" at location,
+                "a name cannot use the computed header {key:?}";
+                help: "replace `{{meta.{name}}}` with `{{{expression}}}`");
+        } else if !headers.set.contains_key(name)
+            && let Some(key) = deleting.find(|key| covers(key))
+        {
+            report!(out, error "E058" at location,
+                "the route's rule for the header {key:?} removes {name:?}, which the name needs";
+                help: "to use the sender's value, write `{{headers[{name:?}]}}`");
+        }
+    }
 }
 
 fn compile(text: &str, location: Location, out: &mut Diagnostics) -> Option<Expression> {

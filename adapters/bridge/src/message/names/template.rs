@@ -152,6 +152,14 @@ impl Template {
         self.parts().any(|part| matches!(part, Part::Header(_)))
     }
 
+    /// Returns the name in each `{meta.NAME}`.
+    pub fn header_names(&self) -> impl Iterator<Item = &str> {
+        self.parts().filter_map(|part| match part {
+            Part::Header(name) => Some(&**name),
+            _ => None,
+        })
+    }
+
     /// Returns the text of each placeholder that is an expression.
     pub fn expressions(&self) -> impl Iterator<Item = &str> {
         self.parts().filter_map(|part| match part {
