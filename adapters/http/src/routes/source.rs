@@ -34,7 +34,7 @@ pub(crate) struct RouteSource {
 /// Sends a message through all of `routes`. Returns the response with the highest status class,
 /// and among successes a reply. A route that filters the message counts only if all routes do.
 pub(crate) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Option<Response> {
-    let results = join_all(routes.iter().map(|source| source.publish(envelope))).await;
+    let results = join_all(routes.iter().map(|source| source.publish(routes, envelope))).await;
     let rank = |(response, is_filtered): &(Response, bool)| {
         let status = response.status();
         (
@@ -51,24 +51,28 @@ pub(crate) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Opt
 
 impl RouteSource {
     /// Returns whether a header of the client is a credential that the route does not forward. A
-    /// verified signature is one, because it would let a subscriber repeat the request.
-    fn withholds(&self, name: &str) -> bool {
+    /// signature that one of the request's `routes` verifies is one, because it would let a
+    /// subscriber repeat the request.
+    fn withholds(&self, routes: &[&Self], name: &str) -> bool {
         let is_signature =
             |verifier: &SignatureVerifier| verifier.config.header.eq_ignore_ascii_case(name);
-        (is_credential(name) || self.signature.as_ref().is_some_and(is_signature))
+        let mut verifiers = routes.iter().filter_map(|route| route.signature.as_ref());
+        (is_credential(name) || verifiers.any(is_signature))
             && !self.kept_headers.contains_any_spelling(name, true)
     }
 
     /// Returns the response, and whether the route filtered the message.
-    async fn publish(&self, envelope: &Envelope) -> (Response, bool) {
+    async fn publish(&self, routes: &[&Self], envelope: &Envelope) -> (Response, bool) {
         let mut envelope = envelope.clone();
         envelope.redeliverable = !self.route.is_request;
         if envelope
             .headers
             .iter()
-            .any(|(name, _)| self.withholds(name))
+            .any(|(name, _)| self.withholds(routes, name))
         {
-            envelope.headers.retain(|name, _| !self.withholds(name));
+            envelope
+                .headers
+                .retain(|name, _| !self.withholds(routes, name));
         }
         let mut handle = self.handle.fork();
         let session = envelope.session.as_ref();

@@ -26,8 +26,8 @@ const SIGNED: &str = r#"topic = "signed"
 signature.secret = "It's a Secret to Everybody"
 keep_headers = ["X-Gitlab-*"]"#;
 
-/// A listener with the route `r` for `in/#`, a route for `signed`, and two request routes for `ask`, of which one filters
-/// every request.
+/// A listener with the route `r` for `in/#` and `signed`, a route with a signature for `signed`,
+/// and two request routes for `ask`, of which one filters every request.
 struct TestListener {
     table: MemoryRouteTable,
     route: IngressProbe,
@@ -44,7 +44,12 @@ impl TestListener {
     async fn start(keys: &str) -> Self {
         let mut spec = component::<HttpListener>(&format!("bind = '127.0.0.1:0'\n{keys}"));
         spec.sources = vec![
-            route_end("r", "topic = 'in/#'", SinkCaps::new(&TOPICS), false),
+            route_end(
+                "r",
+                "topic = ['in/#', 'signed']",
+                SinkCaps::new(&TOPICS),
+                false,
+            ),
             route_end("signed", SIGNED, SinkCaps::new(&TOPICS), false),
             route_end("ask", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
             route_end("none", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
@@ -172,6 +177,7 @@ async fn only_a_signed_body_reaches_a_route_with_a_signature() {
     assert_eq!(listener.signed.seen(), 1);
     let message = listener.signed.next().await;
     assert!(message.headers.iter().eq([("x-gitlab-token", "t")]));
+    assert!(listener.route.next().await.headers.iter().next().is_none());
 }
 
 #[tokio::test]
