@@ -221,6 +221,28 @@ fn echo_of_a_transformed_message_is_filtered_not_rejected() {
 }
 
 #[test]
+#[cfg(feature = "http")]
+fn route_cannot_read_a_credential_that_its_listener_drops() {
+    for keys in [
+        r#"when = 'headers["x-token"] == "t"'"#,
+        r#"when = '"x-token" in headers'"#,
+        "to.topic = '{meta.x-token}'",
+        r#"to.topic = '{headers["x-token"]}'"#,
+    ] {
+        let is_rejected = |kept| {
+            let text = format!(
+                "{BROKERS}to.broker = 'b'\n[[listener]]\nname = 'web'\nprotocol = 'http'\n\
+                 bind = '127.0.0.1:8080'\nauth = ['anonymous']\n[[route]]\nname = 'hook'\n\
+                 from = {{ listener = 'web', keep_headers = [{kept}] }}\nto.broker = 'b'\n{keys}"
+            );
+            load_with(&text, &[])
+                .is_err_and(|report| report.iter().any(|error| error.code == "E058"))
+        };
+        assert_eq!(["", "'X-Token'"].map(is_rejected), [true, false], "{keys}");
+    }
+}
+
+#[test]
 fn diagnostics_point_into_the_expression() {
     for (keys, marked) in [
         ("to.broker = 'b'\nwhen = 'json.a > tmep'", "tmep'"),

@@ -142,6 +142,11 @@ pub struct SourceCaps {
     pub prefixes: Vec<String>,
     /// Whether the topics are the paths of requests, whose trailing `/` an HTTP destination keeps.
     pub topics_are_paths: bool,
+    /// If the source drops [credentials](crate::HeaderNames::is_credential), the headers that it
+    /// keeps nevertheless.
+    pub kept_credentials: Option<Vec<String>>,
+    /// A header that the source verifies, and then treats as a credential.
+    pub signature_header: Option<String>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
@@ -216,6 +221,8 @@ impl SourceCaps {
             filters: Vec::new(),
             prefixes: Vec::new(),
             topics_are_paths: false,
+            kept_credentials: None,
+            signature_header: None,
             acks: Support::Yes,
             acks_in_order: false,
             redelivers: Support::Yes,

@@ -333,6 +333,50 @@ fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameE
 pub struct HeaderNames(Arc<[Box<str>]>);
 
 impl HeaderNames {
+    /// Returns whether the lower-case `name` looks like that of a client's credential, such as
+    /// `x-api-key` or `x-gitlab-token`.
+    #[must_use]
+    pub fn is_credential(name: &str) -> bool {
+        const ENDINGS: [&str; 12] = [
+            "apikey",
+            "assertion",
+            "authentication",
+            "authorization",
+            "cookie",
+            "credential",
+            "credentials",
+            "jwt",
+            "passwd",
+            "password",
+            "secret",
+            "token",
+        ];
+        const KINDS_OF_KEY: [&str; 14] = [
+            "access",
+            "admin",
+            "api",
+            "app",
+            "application",
+            "auth",
+            "client",
+            "functions",
+            "license",
+            "master",
+            "private",
+            "sas",
+            "subscription",
+            "webhook",
+        ];
+        let mut words = name.rsplit(['-', '_', '.']);
+        words
+            .clone()
+            .any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
+            || match words.next() {
+                Some("key") => words.any(|word| KINDS_OF_KEY.contains(&word)),
+                last => last == Some("auth"),
+            }
+    }
+
     /// Returns whether `name` matches an entry.
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {

@@ -110,6 +110,8 @@ impl Adapter for HttpListener {
         SourceCaps {
             filters: source.topic.to_vec(),
             topics_are_paths: true,
+            kept_credentials: Some(source.keep_headers.clone()),
+            signature_header: source.signature.as_ref().map(|it| it.header.clone()),
             can_retain_undeliverable: false,
             has_user_names: methods.any(|method| *method != AuthMethod::Anonymous),
             ..SourceCaps::new(&TOPICS)

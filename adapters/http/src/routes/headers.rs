@@ -39,49 +39,6 @@ pub(crate) fn remove_aliases<'a>(
     }
 }
 
-/// Returns whether the lower-case `name` looks like that of a client's credential, such as
-/// `x-api-key` or `x-gitlab-token`.
-pub(crate) fn is_credential(name: &str) -> bool {
-    const ENDINGS: [&str; 12] = [
-        "apikey",
-        "assertion",
-        "authentication",
-        "authorization",
-        "cookie",
-        "credential",
-        "credentials",
-        "jwt",
-        "passwd",
-        "password",
-        "secret",
-        "token",
-    ];
-    const KINDS_OF_KEY: [&str; 14] = [
-        "access",
-        "admin",
-        "api",
-        "app",
-        "application",
-        "auth",
-        "client",
-        "functions",
-        "license",
-        "master",
-        "private",
-        "sas",
-        "subscription",
-        "webhook",
-    ];
-    let mut words = name.rsplit(['-', '_', '.']);
-    words
-        .clone()
-        .any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
-        || match words.next() {
-            Some("key") => words.any(|word| KINDS_OF_KEY.contains(&word)),
-            last => last == Some("auth"),
-        }
-}
-
 /// Returns whether the lower-case `name` stays on its HTTP hop. Besides framing, these are
 /// credentials, and the fields that servers and proxies trust or take as commands.
 fn is_local(name: &str) -> bool {

@@ -12,7 +12,6 @@ use weida_bridge::{Ack, Envelope, HeaderNames, Outcome, Route, SourceHandle};
 
 use self::response::Response;
 use self::signature::SignatureVerifier;
-use super::headers::is_credential;
 use super::topic::Filter;
 
 /// How long a route may take to accept a message. It is shorter than the timeout of most clients,
@@ -57,7 +56,7 @@ impl RouteSource {
         let is_signature =
             |verifier: &SignatureVerifier| verifier.config.header.eq_ignore_ascii_case(name);
         let mut verifiers = routes.iter().filter_map(|route| route.signature.as_ref());
-        (is_credential(name) || verifiers.any(is_signature))
+        (HeaderNames::is_credential(name) || verifiers.any(is_signature))
             && !self.kept_headers.contains_any_spelling(name, true)
     }
 

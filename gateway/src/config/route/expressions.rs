@@ -73,6 +73,7 @@ pub(super) fn compile_route(
             help: "write \"{{{key}}}\"");
     }
     check_replaced_headers(draft, destination, out);
+    check_withheld_headers(draft, destination, ordering_key, out);
     let mut compile_key =
         |key: &str, text: Option<&String>| compile(text?, section.value(key), out);
     let when = compile_key("when", options.when.as_ref());
@@ -133,6 +134,70 @@ fn check_replaced_headers(draft: &RouteDraft, destination: &Template, out: &mut 
                 help: "to use the sender's value, write `{{headers[{name:?}]}}`");
         }
     }
+}
+
+/// Reports each header that the route reads although its source drops it as a credential.
+fn check_withheld_headers(
+    draft: &RouteDraft,
+    destination: &Template,
+    ordering_key: Option<&Template>,
+    out: &mut Diagnostics,
+) {
+    let (section, options, source) = (&draft.section, &draft.options, &draft.source);
+    let Some(kept) = &source.kept_credentials else {
+        return;
+    };
+    let kept = HeaderNames::from_iter(kept.iter().map(String::as_str));
+    let mut check = |name: &str, location: Location| {
+        let is_signature = |header: &String| header.eq_ignore_ascii_case(name);
+        let is_credential = HeaderNames::is_credential(&name.to_ascii_lowercase())
+            || source.signature_header.as_ref().is_some_and(is_signature);
+        if is_credential && !kept.contains_any_spelling(name, true) {
+            report!(out, error "E058" at location,
+                "the listener drops the header {name:?}, because it looks like a credential";
+                help: "add `from.keep_headers = [{name:?}]`; to hide it from the destination, also \
+                       add `headers.remove = [{name:?}]` and read it as `headers[{name:?}]`");
+        }
+    };
+    let computed = options.headers.compute.values();
+    let texts = (options.when.iter().map(|text| ("when", text)))
+        .chain(options.transform.iter().map(|text| ("transform", text)))
+        .chain(computed.map(|text| ("headers.compute", text)));
+    for (key, text) in texts {
+        named_headers(text).for_each(|name| check(name, section.value(key)));
+    }
+    let templates = [(destination, draft.to.section.value(draft.sink.template_key))];
+    let key = ordering_key.map(|key| (key, section.value("ordering_key")));
+    for (template, location) in templates.into_iter().chain(key) {
+        let is_sent = |name: &&str| !options.headers.set.contains_key(*name);
+        let names = template.header_names().filter(is_sent);
+        for name in names.chain(template.expressions().flat_map(named_headers)) {
+            check(name, location.clone());
+        }
+    }
+}
+
+/// Returns the names in `headers["NAME"]`, `headers.NAME` and `"NAME" in headers`.
+fn named_headers(expression: &str) -> impl Iterator<Item = &str> {
+    const QUOTES: [char; 2] = ['"', '\''];
+    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    expression
+        .match_indices("headers")
+        .filter_map(move |(at, word)| {
+            let (before, after) = (&expression[..at], &expression[at + word.len()..]);
+            if before.ends_with(|c| is_word(c) || c == '.') || after.starts_with(is_word) {
+                return None;
+            }
+            if let Some(index) = after.trim_start().strip_prefix('[') {
+                let index = index.trim_start_matches([' ', '?']);
+                return index.strip_prefix(QUOTES)?.split(QUOTES).next();
+            }
+            if let Some(field) = after.strip_prefix('.') {
+                return field.trim_start_matches('?').split(|c| !is_word(c)).next();
+            }
+            let operand = before.trim_end().strip_suffix("in")?.trim_end();
+            operand.strip_suffix(QUOTES)?.rsplit(QUOTES).next()
+        })
 }
 
 fn compile(text: &str, location: Location, out: &mut Diagnostics) -> Option<Expression> {
