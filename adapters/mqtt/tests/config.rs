@@ -106,6 +106,10 @@ fn invalid_listener_settings_are_reported() {
         ("mqtt.queue_full = 'drop-oldest-qos0-first'", &[]),
         ("mqtt.queue_block_for = ['user:a']", &["W015"]),
         (
+            "mqtt.queue_full = 'block'\nmqtt.queue_block_for = ['claim:a=b']",
+            &["E050"],
+        ),
+        (
             "mqtt.websocket = { paths = ['mqtt'], origins = ['ui.example'] }",
             &["E020", "E020"],
         ),

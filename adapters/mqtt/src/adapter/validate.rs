@@ -44,6 +44,12 @@ pub(super) fn listener(
             "`queue_block_for` has no effect without `queue_full = \"block\"`";
             help: "add `queue_full = \"block\"`, or remove `queue_block_for`");
     }
+    // A session outlives its login, and knows only the principal.
+    if (mqtt.queue_block_for.iter()).any(|pattern| pattern.parts().0.starts_with("claim:")) {
+        report!(out, error "E050" at section.value("mqtt.queue_block_for"),
+            "`queue_block_for` cannot select clients by a claim";
+            help: "name the users, as in \"user:historian\" or \"user:historian-*\"");
+    }
     if let Some(rules) = &mqtt.websocket {
         websocket(rules, &section.section("mqtt.websocket"), out);
     }
