@@ -127,7 +127,8 @@ async fn client_replies_to_a_request_from_a_route() {
     harness.stop().await;
 }
 
-/// Two requesters may choose the same message ID, and must not get each other's reply.
+/// Two requesters may choose the same message ID, and must not get each other's reply. Knowing that
+/// ID is not enough to reply.
 #[tokio::test]
 async fn reply_may_be_correlated_by_message_id() {
     let route_table = MemoryRouteTable::new();
@@ -145,14 +146,20 @@ async fn reply_may_be_correlated_by_message_id() {
         let pending = out.request(request, Instant::now() + TIMEOUT);
         open.push((pending, client.receive().await.1.properties));
     }
-    assert_eq!(open[0].1.message_id.as_text(), Some("same"));
+    let mut forged = message("", "forged");
+    forged.properties.to = open[0].1.reply_to.clone();
+    forged.properties.correlation_id = Value::String("same".into());
+    client.send(1, &forged).await;
     for (pending, request) in open.into_iter().rev() {
         let mut response = message("", "4.2");
         response.properties.to = request.reply_to;
         response.properties.correlation_id = request.message_id;
         client.send(1, &response).await;
         let outcome = timeout(TIMEOUT, pending).await.unwrap();
-        assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");
+        let Outcome::Reply(reply) = outcome else {
+            panic!("{outcome:?}")
+        };
+        assert_eq!(reply.payload, "4.2");
     }
     harness.stop().await;
 }

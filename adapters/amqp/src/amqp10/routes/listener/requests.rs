@@ -2,7 +2,8 @@
 //!
 //! Each request carries the reply address and an unguessable correlation ID. The reply may
 //! arrive on any link or connection. Many JMS services put the request's message ID into their
-//! reply instead, so each open request has a different one.
+//! reply instead, so that has the same value. An ID that the requester chose must never match: anyone
+//! who guesses it could reply.
 
 use std::collections::HashMap;
 
@@ -28,19 +29,7 @@ pub(crate) struct PendingRequests {
 struct RequestTable {
     /// By correlation ID.
     requests: HashMap<Box<str>, OpenRequest>,
-    /// The correlation IDs of the requests that have kept their own message ID, by that ID.
-    correlations: HashMap<Box<str>, Box<str>>,
     sweep_at: usize,
-}
-
-impl RequestTable {
-    fn remove(&mut self, correlation: &str) -> Option<OpenRequest> {
-        let request = self.requests.remove(correlation)?;
-        if let Some(message_id) = &request.message_id {
-            self.correlations.remove(message_id);
-        }
-        Some(request)
-    }
 }
 
 #[derive(Debug)]
@@ -48,8 +37,6 @@ struct OpenRequest {
     completer: Completer,
     id: DeliveryId,
     max_reply_bytes: usize,
-    /// The key in [`RequestTable::correlations`].
-    message_id: Option<Box<str>>,
 }
 
 impl PendingRequests {
@@ -69,38 +56,26 @@ impl PendingRequests {
     }
 
     /// Records a request that is about to be sent, and sets its reply address and a new correlation
-    /// ID, which it returns. That also replaces a message ID that is missing or not unique.
+    /// ID, which it returns. That also replaces the message ID.
     pub(crate) fn register(
         &self,
         request: &mut Message,
         (completer, id): (Completer, DeliveryId),
         max_reply_bytes: usize,
     ) -> Box<str> {
-        let RequestTable {
-            requests,
-            correlations,
-            sweep_at,
-        } = &mut *self.table.lock();
+        let RequestTable { requests, sweep_at } = &mut *self.table.lock();
         if requests.len() >= *sweep_at {
             requests.retain(|_, request| request.completer.is_pending(request.id));
-            correlations.retain(|_, correlation| requests.contains_key(correlation));
             *sweep_at = MIN_SWEEP_THRESHOLD.max(2 * requests.len());
         }
         let (correlation, properties) = (random_id(), &mut request.properties);
         properties.reply_to = Some(self.address.clone());
         properties.correlation_id = Value::String(correlation.clone());
-        let message_id = Some(Box::<str>::from(to_text(&properties.message_id).0)).filter(|id| {
-            !id.is_empty() && !correlations.contains_key(id) && !requests.contains_key(id)
-        });
-        match &message_id {
-            Some(message_id) => drop(correlations.insert(message_id.clone(), correlation.clone())),
-            None => properties.message_id = properties.correlation_id.clone(),
-        }
+        properties.message_id = properties.correlation_id.clone();
         let request = OpenRequest {
             completer,
             id,
             max_reply_bytes,
-            message_id,
         };
         requests.insert(correlation.clone(), request);
         correlation
@@ -108,19 +83,13 @@ impl PendingRequests {
 
     /// Forgets a request that will get no reply.
     pub(crate) fn remove(&self, correlation: &str) {
-        self.table.lock().remove(correlation);
+        self.table.lock().requests.remove(correlation);
     }
 
     /// Completes the request that `reply` belongs to. Returns `false` if none is open.
     pub(crate) fn complete(&self, reply: Message) -> bool {
-        let request = {
-            let (id, mut table) = (
-                to_text(&reply.properties.correlation_id).0,
-                self.table.lock(),
-            );
-            let correlation = table.correlations.get(&*id).cloned();
-            table.remove(correlation.as_deref().unwrap_or(&id))
-        };
+        let correlation = to_text(&reply.properties.correlation_id).0;
+        let request = self.table.lock().requests.remove(&*correlation);
         let Some(request) = request else {
             return false;
         };
