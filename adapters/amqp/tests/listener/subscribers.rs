@@ -10,14 +10,17 @@ use crate::client::{Client, payload};
 use crate::harness::{Harness, TIMEOUT, config};
 use crate::receiving::envelope;
 
-async fn subscribe(harness: &Harness, credit: u32) -> Client {
-    let mut client = Client::connect(harness.addr).await;
-    let source = Source {
+fn topic() -> Source {
+    Source {
         address: Some("out".into()),
         capabilities: vec!["topic".into()],
         ..Source::default()
-    };
-    client.receiver_of(0, source).await.unwrap();
+    }
+}
+
+async fn subscribe(harness: &Harness, credit: u32) -> Client {
+    let mut client = Client::connect(harness.addr).await;
+    client.receiver_of(0, topic()).await.unwrap();
     client.grant_credit(0, credit).await;
     client
 }
@@ -92,5 +95,42 @@ async fn full_subscriber_holds_up_the_others_for_a_limited_time() {
         assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Accepted);
     }
     assert_eq!(harness.metrics.copies_dropped.get(), 8);
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn subscribers_of_a_connection_share_a_budget_that_counts_headers() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let (mut stalled, mut reader) = (subscribe(&harness, 0).await, subscribe(&harness, 99).await);
+    for handle in 1..8 {
+        stalled.receiver_of(handle, topic()).await.unwrap();
+    }
+    for number in 0..18 {
+        // 16 of these for each of 8 links fill a connection.
+        let mut sent = envelope("");
+        for name in ["a", "b", "c", "d", "e", "f", "g", "h", "i"] {
+            sent.headers.push(name, "x".repeat(7 << 10)).unwrap();
+        }
+        if number == 17 {
+            stalled.receiver_of(8, topic()).await.unwrap();
+        }
+        let outcome = out.push(sent);
+        if number == 16 {
+            let early = timeout(Duration::from_millis(200), reader.receive()).await;
+            assert!(early.is_err(), "the address must wait");
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(10)).await;
+            tokio::time::resume();
+        }
+        // The new link does not make the address wait again.
+        let (id, _) = timeout(Duration::from_secs(9), reader.receive())
+            .await
+            .unwrap();
+        reader.settle(id, DeliveryState::Accepted).await;
+        assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Accepted);
+    }
+    assert_eq!(harness.metrics.copies_dropped.get(), 8 + 9);
     harness.stop().await;
 }

@@ -27,7 +27,7 @@ use super::shared::ListenerShared;
 use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;
 use crate::amqp10::routes::listener::{
     ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, SubjectFilter, Subscriber,
-    TemporaryQueue, UnsettledDelivery,
+    SubscriberBudget, TemporaryQueue, UnsettledDelivery,
 };
 use crate::amqp10::state::{Connection, LinkId};
 
@@ -83,6 +83,8 @@ pub(super) struct OutgoingLinks {
     last: Option<LinkId>,
     /// The byte budget for copies and replies that wait for credit.
     budget: Arc<ByteBudget>,
+    /// Separate from `budget`, so that a slow subscriber does not displace replies.
+    subscribed: Arc<parking_lot::Mutex<SubscriberBudget>>,
     /// The store writes in progress, in route order.
     writes: FuturesOrdered<BoxFuture<'static, StoreWrite>>,
     /// Detached durable links with writes in progress, and whether the client closed them.
@@ -244,7 +246,7 @@ impl OutgoingLinks {
 
     /// Adds a link that gets every message of a queue-like address.
     pub(super) fn subscribe(&mut self, link: LinkId, source: Arc<OutgoingAddress>) {
-        let subscriber = source.subscribe(self.client);
+        let subscriber = source.subscribe(self.client, Arc::clone(&self.subscribed));
         self.insert(link, LinkFeed::Topic(source, subscriber));
     }
 

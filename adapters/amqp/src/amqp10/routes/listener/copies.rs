@@ -17,7 +17,7 @@ const MAX_QUEUED_COPIES: usize = 256;
 /// The part of a client's budget that one link may use, so that a stalled link cannot block the
 /// others.
 const LINK_BYTES: usize = MAX_BUFFERED_BYTES / 2;
-/// The size that a copy is charged in addition to its payload.
+/// The size that a copy is charged in addition to its content.
 const OVERHEAD: usize = 256;
 
 /// The bytes that wait for credit on all links of one client.
@@ -159,7 +159,7 @@ impl Drop for CopyReceiver {
 }
 
 fn charged_bytes(message: &UnsettledDelivery) -> usize {
-    message.bytes() + OVERHEAD
+    message.content_bytes() + OVERHEAD
 }
 
 #[cfg(test)]

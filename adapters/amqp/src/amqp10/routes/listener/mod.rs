@@ -19,4 +19,4 @@ pub(crate) use requests::PendingRequests;
 pub(crate) use sink::OutgoingAddress;
 pub(crate) use source::{IncomingAddress, IncomingLinks, SenderInfo};
 pub(crate) use temporary::{TemporaryQueue, TemporaryQueues};
-pub(crate) use unsettled::{DeliveryResult, Subscriber, UnsettledDelivery};
+pub(crate) use unsettled::{DeliveryResult, Subscriber, SubscriberBudget, UnsettledDelivery};

@@ -31,7 +31,8 @@ use weida_bridge::{
 use super::copies::{ByteBudget, CopyReceiver, CopySender, SubjectFilter, copy_channel};
 use super::requests::PendingRequests;
 use super::unsettled::{
-    DeliveryOwner, DeliveryResult, Subscriber, SubscriberCopy, Subscribers, UnsettledDelivery,
+    DeliveryOwner, DeliveryResult, Subscriber, SubscriberBudget, SubscriberCopy, Subscribers,
+    UnsettledDelivery,
 };
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
@@ -238,10 +239,16 @@ impl OutgoingAddress {
     }
 
     /// Registers a link of `client` that gets every message of a queue-like address.
-    pub(crate) fn subscribe(&self, client: u64) -> Arc<Subscriber> {
+    pub(crate) fn subscribe(
+        &self,
+        client: u64,
+        budget: Arc<Mutex<SubscriberBudget>>,
+    ) -> Arc<Subscriber> {
         let mut queue = self.queue.lock();
         queue.receivers.push(client);
-        let subscriber = queue.subscribers.add(Arc::clone(&self.wakers).into());
+        let subscriber = queue
+            .subscribers
+            .add(Arc::clone(&self.wakers).into(), budget);
         self.report_receivers(&queue);
         subscriber
     }

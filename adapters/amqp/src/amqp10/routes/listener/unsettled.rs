@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weida_bridge::{DeliveryId, Envelope};
 
-pub(crate) use self::subscribers::{Subscriber, SubscriberCopy, Subscribers};
+pub(crate) use self::subscribers::{Subscriber, SubscriberBudget, SubscriberCopy, Subscribers};
 use super::requests::PendingRequests;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::termini::{MessageRow, StoredRow};
@@ -55,6 +55,11 @@ pub(crate) enum DeliveryResult {
 impl UnsettledDelivery {
     pub(crate) fn bytes(&self) -> usize {
         self.envelope.payload.len()
+    }
+
+    /// Returns the size of the payload, the headers and the subject.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.bytes() + self.envelope.headers.bytes() + self.subject.len()
     }
 
     /// Returns whether the message is in the store.

@@ -5,7 +5,8 @@
 //! only they complete messages.
 //!
 //! A full subscriber makes the address wait. If it stays full while others could receive, it misses
-//! messages until it has room again.
+//! messages until it has room again. All subscribers of a connection are full while they exceed its
+//! [`SubscriberBudget`].
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,19 +16,31 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep_until};
 use weida_bridge::DeliveryId;
 
 use super::{DeliveryOwner, UnsettledDelivery};
 use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;
 
-/// The size that a copy is charged in addition to its payload. It limits a subscriber to 2048.
+/// The size that a copy is charged in addition to its content. It limits a subscriber to 2048.
 const OVERHEAD: usize = MAX_BUFFERED_BYTES / 2048;
+/// The limit for all subscribers of a connection. One stalled subscriber does not reach it.
+const MAX_CONNECTION_BYTES: usize = 4 * MAX_BUFFERED_BYTES;
 /// How long a full subscriber holds up the other receivers.
 const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// Runs while a subscriber is full.
 type StallTimer = Option<Pin<Box<Sleep>>>;
+
+/// The copies that all subscribers of one connection hold.
+#[derive(Debug, Default)]
+pub(crate) struct SubscriberBudget {
+    bytes: usize,
+    /// When an address first found the budget used up.
+    full_since: Option<Instant>,
+    /// The addresses that wait for room.
+    wakers: Vec<Waker>,
+}
 
 /// One link that receives every message.
 #[derive(Debug)]
@@ -36,6 +49,7 @@ pub(crate) struct Subscriber {
     queue: Mutex<Option<BTreeMap<u64, UnsettledDelivery>>>,
     /// The charged size of the queued and the unsettled copies.
     held_bytes: AtomicUsize,
+    budget: Arc<Mutex<SubscriberBudget>>,
     /// Wakes the connections of the address.
     waker: Waker,
 }
@@ -50,8 +64,17 @@ impl Subscriber {
         self.queue.lock().take().unwrap_or_default().into_values()
     }
 
-    fn is_full(&self) -> bool {
-        self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES
+    /// If the subscriber is full, returns the start of its stall. A new link of a full connection
+    /// does not start another.
+    fn full_since(&self) -> Option<Instant> {
+        let budget = &mut *self.budget.lock();
+        if budget.bytes < MAX_CONNECTION_BYTES {
+            return (self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES).then(Instant::now);
+        }
+        if !budget.wakers.iter().any(|it| it.will_wake(&self.waker)) {
+            budget.wakers.push(self.waker.clone());
+        }
+        Some(*budget.full_since.get_or_insert_with(Instant::now))
     }
 }
 
@@ -85,6 +108,12 @@ impl Drop for SubscriberCopy {
         if self.subscriber.held_bytes.fetch_sub(self.bytes, Relaxed) >= MAX_BUFFERED_BYTES {
             self.subscriber.waker.wake_by_ref();
         }
+        let mut budget = self.subscriber.budget.lock();
+        budget.bytes -= self.bytes;
+        if budget.bytes < MAX_CONNECTION_BYTES {
+            budget.full_since = None;
+            budget.wakers.drain(..).for_each(Waker::wake);
+        }
     }
 }
 
@@ -96,10 +125,15 @@ pub(crate) struct Subscribers {
 }
 
 impl Subscribers {
-    pub(crate) fn add(&mut self, waker: Waker) -> Arc<Subscriber> {
+    pub(crate) fn add(
+        &mut self,
+        waker: Waker,
+        budget: Arc<Mutex<SubscriberBudget>>,
+    ) -> Arc<Subscriber> {
         let subscriber = Arc::new(Subscriber {
             queue: Mutex::new(Some(BTreeMap::new())),
             held_bytes: AtomicUsize::new(0),
+            budget,
             waker,
         });
         self.links.push((Arc::clone(&subscriber), None));
@@ -121,37 +155,37 @@ impl Subscribers {
         taker: Option<&Subscriber>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        if taker.is_some_and(Subscriber::is_full) {
-            return Poll::Pending;
-        }
         let mut room = Poll::Ready(());
         for (subscriber, stall) in &mut self.links {
-            if !subscriber.is_full() {
+            let Some(since) = subscriber.full_since() else {
                 *stall = None;
                 continue;
-            }
-            let stall = stall.get_or_insert_with(|| Box::pin(sleep(MAX_STALL)));
-            if stall.as_mut().poll(cx).is_pending() {
+            };
+            let stall = stall.get_or_insert_with(|| Box::pin(sleep_until(since + MAX_STALL)));
+            let is_taker = taker.is_some_and(|taker| std::ptr::eq(taker, &raw const **subscriber));
+            if is_taker || stall.as_mut().poll(cx).is_pending() {
                 room = Poll::Pending;
             }
         }
         room
     }
 
-    /// Queues a copy for each subscriber that has room, and returns how many have none.
+    /// Queues a copy for each subscriber that had room in [`poll_room`](Self::poll_room), and
+    /// returns how many had none.
     pub(crate) fn copy(
         &mut self,
         message: &UnsettledDelivery,
         delivery: Option<&Arc<(DeliveryId, u64)>>,
     ) -> usize {
         self.next_seq += 1;
-        let (bytes, mut missed) = (message.bytes() + OVERHEAD, 0);
-        for (subscriber, _) in &self.links {
-            if subscriber.is_full() {
+        let (bytes, mut missed) = (message.content_bytes() + OVERHEAD, 0);
+        for (subscriber, stall) in &self.links {
+            if stall.is_some() {
                 missed += 1;
                 continue;
             }
             subscriber.held_bytes.fetch_add(bytes, Relaxed);
+            subscriber.budget.lock().bytes += bytes;
             SubscriberCopy::enqueue(UnsettledDelivery {
                 envelope: Arc::clone(&message.envelope),
                 subject: message.subject.clone(),
