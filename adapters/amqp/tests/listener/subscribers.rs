@@ -134,3 +134,22 @@ async fn subscribers_of_a_connection_share_a_budget_that_counts_headers() {
     assert_eq!(harness.metrics.copies_dropped.get(), 8 + 9);
     harness.stop().await;
 }
+
+#[tokio::test]
+async fn copy_that_keeps_returning_is_resent_with_a_growing_delay() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let (mut failing, _other) = (subscribe(&harness, 9).await, subscribe(&harness, 9).await);
+    let outcome = out.push(envelope("1"));
+    let (mut id, _) = failing.receive().await;
+    for millis in [0, 100, 200] {
+        let start = tokio::time::Instant::now();
+        failing.settle(id, DeliveryState::Released).await;
+        id = failing.receive().await.0;
+        assert!(start.elapsed() >= Duration::from_millis(millis));
+    }
+    failing.settle(id, DeliveryState::Accepted).await;
+    assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Accepted);
+    harness.stop().await;
+}

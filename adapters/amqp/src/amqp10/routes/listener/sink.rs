@@ -45,7 +45,7 @@ use crate::amqp10::termini::StoredRow;
 
 /// Maximum number of messages taken from the route at once.
 const BATCH: usize = 32;
-/// The first and the longest delay of a stored message that receivers keep returning.
+/// The first and the longest delay of a stored message or a copy that receivers keep returning.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// Number of stored messages waiting to be dead-lettered at which the address accepts no new ones.
 const MAX_PENDING_DEAD_LETTERS: usize = 64;
@@ -320,6 +320,9 @@ impl OutgoingAddress {
                 wakers.push(cx.waker().clone());
             }
         }
+        if subscriber.is_some_and(|subscriber| subscriber.is_backing_off(cx.waker())) {
+            return Poll::Pending;
+        }
         if let Some(copy) = subscriber.and_then(Subscriber::pop) {
             return Poll::Ready(copy);
         }
@@ -459,25 +462,25 @@ impl OutgoingAddress {
         }
         self.metrics.returned.inc();
         message.delivery_count += u32::from(!is_unprocessed);
+        message.return_count += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
+        let delay = match (disposition, message.return_count) {
+            (DeliveryResult::Settled(_), returns @ 2..) => BACKOFF
+                .0
+                .saturating_mul(1 << (returns - 2).min(16))
+                .min(BACKOFF.1),
+            _ => Duration::ZERO,
+        };
         let is_copy = matches!(message.owner, DeliveryOwner::Subscriber(_));
         if is_copy && is_declined {
             return self.fail(message, Outcome::Refused(Refusal::Rejected), detail);
         } else if is_copy && state.is_some() {
-            if let Some(message) = SubscriberCopy::enqueue(message) {
+            if let Some(message) = SubscriberCopy::enqueue(message, delay) {
                 return self.fail(message, Outcome::Unavailable, detail);
             }
         } else if is_declined {
             message.declined_by.push(client);
             self.decline(&mut self.queue.lock(), message);
         } else if message.is_stored() {
-            message.return_count += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
-            let delay = match (disposition, message.return_count) {
-                (DeliveryResult::Settled(_), returns @ 2..) => BACKOFF
-                    .0
-                    .saturating_mul(1 << (returns - 2).min(16))
-                    .min(BACKOFF.1),
-                _ => Duration::ZERO,
-            };
             self.queue.lock().requeue(message, Instant::now() + delay);
         } else if *disposition == DeliveryResult::Lost {
             return self.fail(message, Outcome::Indeterminate, detail);

@@ -19,7 +19,7 @@ pub(crate) struct UnsettledDelivery {
     pub(super) owner: DeliveryOwner,
     /// The value of the `delivery-count` header.
     pub(super) delivery_count: u32,
-    /// How often receivers have returned the message since it was stored. It determines the
+    /// How often receivers have returned the stored message or the copy. It determines the
     /// redelivery delay.
     pub(super) return_count: u32,
     /// The clients that settled the message as `undeliverable-here`.

@@ -29,7 +29,7 @@ const MAX_CONNECTION_BYTES: usize = 4 * MAX_BUFFERED_BYTES;
 /// How long a full subscriber holds up the other receivers.
 const MAX_STALL: Duration = Duration::from_secs(10);
 
-/// Runs while a subscriber is full.
+/// Runs while a subscriber is full or waits.
 type StallTimer = Option<Pin<Box<Sleep>>>;
 
 /// The copies that all subscribers of one connection hold.
@@ -50,11 +50,20 @@ pub(crate) struct Subscriber {
     /// The charged size of the queued and the unsettled copies.
     held_bytes: AtomicUsize,
     budget: Arc<Mutex<SubscriberBudget>>,
+    /// Runs while the link waits to resend a copy that it has returned.
+    backoff: Mutex<StallTimer>,
     /// Wakes the connections of the address.
     waker: Waker,
 }
 
 impl Subscriber {
+    /// Returns whether the link has to wait before it sends again. `waker` is then woken.
+    pub(crate) fn is_backing_off(&self, waker: &Waker) -> bool {
+        let (mut backoff, mut cx) = (self.backoff.lock(), Context::from_waker(waker));
+        backoff.take_if(|timer| timer.as_mut().poll(&mut cx).is_ready());
+        backoff.is_some()
+    }
+
     pub(crate) fn pop(&self) -> Option<UnsettledDelivery> {
         Some(self.queue.lock().as_mut()?.pop_first()?.1)
     }
@@ -90,12 +99,18 @@ pub(crate) struct SubscriberCopy {
 
 impl SubscriberCopy {
     /// Queues a copy at its place in its subscriber's order. Returns any other message, and a copy
-    /// whose link is detached.
-    pub(crate) fn enqueue(message: UnsettledDelivery) -> Option<UnsettledDelivery> {
+    /// whose link is detached. The link sends nothing for `delay`.
+    pub(crate) fn enqueue(
+        message: UnsettledDelivery,
+        delay: Duration,
+    ) -> Option<UnsettledDelivery> {
         let DeliveryOwner::Subscriber(copy) = &message.owner else {
             return Some(message);
         };
         let (subscriber, seq) = (Arc::clone(&copy.subscriber), copy.seq);
+        if !delay.is_zero() {
+            *subscriber.backoff.lock() = Some(Box::pin(tokio::time::sleep(delay)));
+        }
         match &mut *subscriber.queue.lock() {
             Some(queue) => queue.insert(seq, message),
             None => Some(message),
@@ -134,6 +149,7 @@ impl Subscribers {
             queue: Mutex::new(Some(BTreeMap::new())),
             held_bytes: AtomicUsize::new(0),
             budget,
+            backoff: Mutex::default(),
             waker,
         });
         self.links.push((Arc::clone(&subscriber), None));
@@ -186,7 +202,7 @@ impl Subscribers {
             }
             subscriber.held_bytes.fetch_add(bytes, Relaxed);
             subscriber.budget.lock().bytes += bytes;
-            SubscriberCopy::enqueue(UnsettledDelivery {
+            let copy = UnsettledDelivery {
                 envelope: Arc::clone(&message.envelope),
                 subject: message.subject.clone(),
                 owner: DeliveryOwner::Subscriber(SubscriberCopy {
@@ -198,7 +214,8 @@ impl Subscribers {
                 declined_by: Vec::new(),
                 request: None,
                 ..*message
-            });
+            };
+            SubscriberCopy::enqueue(copy, Duration::ZERO);
         }
         missed
     }
