@@ -88,6 +88,14 @@ async fn unconfirmed_filter_stops_the_route_before_it_grants_credit() {
     assert_fails_with(&harness, name).await;
     let mut peer = accept(&broker, |_| {}).await;
     assert!(matches!(peer.event().await, Event::Credit(_)));
+
+    // The subscription now exists, and closing its link would delete its backlog.
+    drop(peer);
+    let mut peer = accept(&broker, |source| source.filter = Value::Null).await;
+    while let Some(event) = peer.next().await {
+        assert!(!matches!(event, Event::Credit(_)));
+        assert!(!matches!(event, Event::Detached(link) if peer.machine.is_link_closed(link)));
+    }
 }
 
 #[tokio::test]

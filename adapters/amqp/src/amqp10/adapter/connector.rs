@@ -121,6 +121,7 @@ impl Connector {
                 && let Some(subscription) = subscriptions.next()
             {
                 broker.amqp.container_id = Some(subscription.container_id);
+                source.may_resume = subscription.is_restored;
                 source.link_name = subscription.link_name.into();
                 routes.spawn(positions.restore(source.position()).await.run());
             }

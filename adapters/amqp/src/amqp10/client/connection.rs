@@ -239,8 +239,8 @@ impl BrokerConnection {
         let response = timeout(attach_timeout, response);
         let (link, attach) = response.await.unwrap_or(Err(ClientError::Timeout))?;
         if let Err(mismatch) = request.check(&attach) {
-            // Closing the link removes a durable subscription that would collect every message.
-            if matches!(mismatch, LinkMismatch::Filter(_)) {
+            // Closing the link removes a new subscription that would collect every message.
+            if matches!(mismatch, LinkMismatch::Filter(_)) && !request.may_resume {
                 self.machine.detach(link, None);
             }
             return Err(ClientError::Unsuitable(mismatch));

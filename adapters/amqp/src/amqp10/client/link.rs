@@ -60,6 +60,8 @@ impl fmt::Display for LinkMismatch {
 #[derive(Debug)]
 pub(crate) struct LinkRequest {
     pub(crate) attach: Attach,
+    /// Whether the link may resume a durable subscription, which closing it would delete.
+    pub(crate) may_resume: bool,
     is_queue: bool,
     /// The names of the filters that must be applied.
     filters: Vec<Box<str>>,
@@ -84,6 +86,7 @@ impl LinkRequest {
                 target: Some(Target::node(target)),
                 ..Attach::new(name, 0, role)
             },
+            may_resume: false,
             is_queue: false,
             filters: Vec::new(),
         }

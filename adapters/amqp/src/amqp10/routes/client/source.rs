@@ -35,6 +35,8 @@ pub(crate) struct NodeReader {
     session: Arc<SessionRef>,
     /// The link name, which also names a durable subscription. It is set once the store is read.
     pub(crate) link_name: Box<str>,
+    /// Whether the broker may have confirmed a link of this name, now or before a restart.
+    pub(crate) may_resume: bool,
     /// The kind of stream that the address may be on the current connection.
     pub(super) stream: Option<StreamKind>,
     position: StreamPosition,
@@ -53,6 +55,7 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: Box::default(),
+            may_resume: false,
             stream: None,
             position: StreamPosition::new(id.clone(), config.from.stream_offset),
             config,
@@ -151,8 +154,10 @@ impl NodeReader {
         let is_durable = wants_subscription && !is_rabbitmq;
         if is_durable {
             request.set_durable();
+            request.may_resume = self.may_resume;
         }
         let (link, response) = connection.attach(request).await?;
+        self.may_resume = true;
         let is_volatile = wants_subscription
             && match is_rabbitmq {
                 true => address.starts_with("/exchange/") || address.starts_with("/topic/"),

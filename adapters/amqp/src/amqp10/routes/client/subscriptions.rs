@@ -35,6 +35,9 @@ pub(crate) struct Subscription {
     route: String,
     destination: String,
     is_used: bool,
+    /// Whether the names come from the store.
+    #[serde(skip)]
+    pub(crate) is_restored: bool,
 }
 
 /// Returns whether a source's address may be a topic, as far as the configuration shows.
@@ -63,6 +66,7 @@ impl Subscription {
             route: route.to_string(),
             destination: source.destination.clone(),
             is_used: source.wants_subscription() && may_be_topic(&source.from, &source.address),
+            is_restored: false,
         }
     }
 }
@@ -118,6 +122,7 @@ fn assign(
                 return true;
             };
             (new.container_id, new.link_name) = (old.container_id, old.link_name);
+            new.is_restored = true;
             false
         });
     }
@@ -159,6 +164,7 @@ mod tests {
                 route: words[0].clone(),
                 destination: words[2].clone(),
                 is_used: true,
+                is_restored: false,
             }
         }));
         *stored = assign(std::mem::take(stored), &mut current, "ID");

@@ -137,7 +137,8 @@ impl Connection {
         session.links.insert(link.handle, Link::Detaching);
     }
 
-    /// Closes a link permanently.
+    /// Closes a link permanently. If we opened the connection, an `error` only detaches the link,
+    /// because closing it would delete a durable subscription.
     pub fn detach(&mut self, link: LinkId, error: Option<ErrorBody>) {
         self.record_error(error.as_ref());
         let Some(session) = self.sessions.get_mut(&link.channel) else {
@@ -150,7 +151,8 @@ impl Connection {
         if !live {
             return;
         }
-        session.detach(link.handle, true, error, &mut self.out);
+        let closed = error.is_none() || self.client.is_none();
+        session.detach(link.handle, closed, error, &mut self.out);
         session.links.insert(link.handle, Link::Detaching);
         self.events.push_back(Event::Detached(link));
     }
