@@ -134,6 +134,17 @@ impl Adapter for Amqp10Broker {
         for sink in specs.iter().flat_map(|spec| &spec.sinks) {
             check::request_is_sent_once(&sink.spec, out);
         }
+        let login = |broker: &Instance<Self>| {
+            let identity = crate::Broker::from_instance(broker, ()).identity();
+            (identity, broker.common.username.clone())
+        };
+        let all = specs.iter().flat_map(|spec| &spec.instances);
+        let all = Vec::from_iter(all.map(|broker| (login(broker), broker.name.to_string())));
+        for broker in specs.iter_mut().flat_map(|spec| &mut spec.instances) {
+            let (own, name) = (login(broker), &*broker.name);
+            let siblings = all.iter().filter(|it| it.0 == own && it.1 != name);
+            broker.options.amqp.siblings = siblings.map(|it| it.1.clone()).collect();
+        }
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {

@@ -42,6 +42,9 @@ pub struct AmqpOptions {
     /// The container ID. Gateways with the same one take over each other's links. The default is
     /// `gateway.name` followed by the gateway's ID.
     pub container_id: Option<String>,
+    /// The names of the other `[[broker]]` tables with the same URL and user.
+    #[serde(skip)]
+    pub siblings: Vec<String>,
     /// How long the broker may be silent before the connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,

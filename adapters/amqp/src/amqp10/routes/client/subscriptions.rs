@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Both rows hold the same value. The first survives an edit of the broker's URL, and the second
-//! survives renaming the broker.
+//! survives renaming the broker. Tables with the same URL and user share the second, and ignore each
+//! other's entries in it.
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -82,7 +83,8 @@ pub(crate) async fn restore_subscriptions(
     let rows = RowPair::new(cx, &["subscriptions", &broker.name], &by_url);
     let result = async {
         let stored: Vec<Subscription> = rows.load().await?.unwrap_or_default();
-        let next = assign(stored, current, &cx.process.gateway_id.to_string());
+        let gateway_id = cx.process.gateway_id.to_string();
+        let next = assign(stored, current, &gateway_id, &broker.amqp.siblings);
         // Also without a change, because the broker may have a new name or URL.
         match next.is_empty() {
             true => Ok(()),
@@ -99,6 +101,7 @@ fn assign(
     mut stored: Vec<Subscription>,
     current: &mut [Subscription],
     gateway_id: &str,
+    siblings: &[String],
 ) -> Vec<Subscription> {
     // Unchanged routes choose first, then renamed ones, then those with another destination.
     let rules: [fn(&Subscription, &Subscription) -> bool; 4] = [
@@ -108,6 +111,7 @@ fn assign(
         |old, new| old.broker == new.broker && old.is_used,
     ];
     let mut taken = Vec::from_iter(stored.iter().map(|old| old.link_name.clone()));
+    stored.retain(|old| !siblings.contains(&old.broker));
     let (mut open, others): (Vec<_>, Vec<_>) = current.iter_mut().partition(|new| new.is_used);
     for rule in rules {
         open.retain_mut(|new| {
@@ -167,7 +171,12 @@ mod tests {
                 is_restored: false,
             }
         }));
-        *stored = assign(std::mem::take(stored), &mut current, "ID");
+        *stored = assign(
+            std::mem::take(stored),
+            &mut current,
+            "ID",
+            &["sibling".into()],
+        );
         let name = |it: Subscription| format!("{}/{}", it.container_id, it.link_name);
         current.into_iter().map(name).collect()
     }
@@ -185,6 +194,15 @@ mod tests {
         assert_eq!(start(stored, "gw", &["c t w"]), [a]);
         assert_eq!(start(stored, "gw", &["b t v", "c t w"]), ["gw-ID/b.2", a]);
         assert_eq!(start(stored, "gw", &["a t z", "c t w", "b t v"])[0], b);
+    }
+
+    #[test]
+    fn subscriptions_of_another_table_are_left_alone() {
+        let stored = &mut Vec::new();
+        start(stored, "gw", &["a t x"]);
+        stored[0].broker = "sibling".into();
+        assert_eq!(start(stored, "gw", &["a t x"]), ["gw-ID/a.2"]);
+        assert_eq!(stored.len(), 1);
     }
 
     #[test]
