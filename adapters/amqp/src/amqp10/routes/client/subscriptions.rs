@@ -51,6 +51,11 @@ pub(crate) fn may_be_topic(from: &SourceConfig, address: &str) -> bool {
         && !address.contains("::")
 }
 
+/// Returns whether `address` is a topic of RabbitMQ, which has no durable subscriptions.
+pub(crate) fn is_rabbitmq_topic(address: &str) -> bool {
+    address.starts_with("/exchange/") || address.starts_with("/topic/")
+}
+
 impl Subscription {
     /// Returns the names for a source that has none yet.
     pub(crate) fn new(broker: &Broker, source: &NodeSource) -> Self {
