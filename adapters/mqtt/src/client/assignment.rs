@@ -6,6 +6,8 @@
 //! Routes whose filters overlap get different sessions too. Artemis sends a copy for each matching
 //! subscription and puts all identifiers on each, which looks exactly like a repeated message.
 //!
+//! Routes with the same shared filter stay together, or the broker would divide its messages.
+//!
 //! | Sessions | Client ID | Routes |
 //! | --- | --- | --- |
 //! | the `mqtt.connections` *configured* ones | `ID`, or `ID-1`, `ID-2`, ... | all sinks, and sources |
@@ -252,7 +254,10 @@ impl SessionAssignment {
             };
             let (kind, preferred) = (SessionReaders::of(source), index % configured);
             let (empty, alike) = (find(SessionReaders::default(), &[]), find(kind, &[]));
+            let mut placed = sources.iter().zip(&owners);
+            let twin = placed.find_map(|(other, owner)| owner.filter(|_| share(source, other)));
             let fitting = match source.spills {
+                _ if twin.is_some() => twin,
                 true => empty,
                 false if readers[preferred].spilling || overlapping.contains(&preferred) => {
                     find(kind, &overlapping).or(empty)
@@ -323,6 +328,12 @@ fn overlap(first: &BrokerSource, second: &BrokerSource) -> bool {
         let mut others = second.filters.iter();
         others.any(|other| other != filter && intersects(filter.pattern(), other.pattern()))
     })
+}
+
+/// Returns whether these routes have the same shared subscription.
+fn share(first: &BrokerSource, second: &BrokerSource) -> bool {
+    let mut shared = first.filters.iter().filter(|filter| filter.is_shared());
+    shared.any(|filter| second.filters.contains(filter))
 }
 
 /// Returns the client ID from which that of an added session was derived.

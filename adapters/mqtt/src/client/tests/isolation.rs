@@ -84,6 +84,12 @@ fn new_route_shares_no_session_with_an_overlapping_filter() {
         ("p:a/#>1 q:a/1>2 r:a/2>3 s:+/2>4", "p|q r|s"),
         // Equal filters are one subscription.
         ("p:a/#>1 q:a/#>2", "p q"),
+        // Two sessions would each get a part of a shared subscription's messages.
+        (
+            "p:b/#>1 q:$share/g/a>2 r:$share/g/a,$share/g/b/1>3",
+            "p q r",
+        ),
+        ("p:$share/g/a>1 q:$share/g/a>2!", "p q"),
     ] {
         assert_eq!(assign(&default_broker(), &[routes]), expected);
     }
