@@ -375,3 +375,17 @@ async fn irregular_transfers_from_a_broker_are_delivered() {
     assert!(matches!(&*events, [Event::Detached(_)]), "{events:?}");
     assert!(broker.machine.is_own_error());
 }
+
+/// Closing the link would delete a durable subscription.
+#[tokio::test(start_paused = true)]
+async fn link_error_detaches_without_closing() {
+    let (mut broker, _) = Broker::attaching(Role::Receiver);
+    let attached = broker.respond(Role::Sender);
+    let [Event::Attached(link, _)] = &*attached else {
+        panic!("{attached:?}");
+    };
+    let error = ErrorBody::new(Condition::NotAllowed, "bad transfer");
+    broker.machine.detach(*link, Some(error));
+    let sent = broker.received();
+    assert!(matches!(&*sent, [.., (0, Performative::Detach(detach))] if !detach.closed));
+}
