@@ -17,7 +17,7 @@ use crate::amqp10::config::broker::{
     Broker, BrokerOptions, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig, SourceConfig,
 };
 use crate::amqp10::config::listener::{default_topic, removed_headers};
-use crate::amqp10::routes::client::{is_rabbitmq_topic, may_be_topic, rabbitmq_queue_address};
+use crate::amqp10::routes::client::{is_exchange, may_be_topic, rabbitmq_queue_address};
 use crate::amqp10::routes::wildcard::Wildcard;
 use crate::broker::{self, BrokerHandle, Mechanism};
 use crate::check;
@@ -77,7 +77,7 @@ impl Adapter for Amqp10Broker {
         resolve_address(&mut source.address, queue, false, cx.section, out);
         let address = source.address.as_deref().unwrap_or_default();
         let wildcard = Wildcard::of(address).and_then(Wildcard::filter);
-        let is_durable = may_be_topic(source, address) && !is_rabbitmq_topic(address);
+        let is_durable = may_be_topic(source, address) && !is_exchange(address);
         SourceCaps {
             filters: Vec::from_iter(wildcard.map(str::to_owned)),
             subscription_note: is_durable.then_some(SUBSCRIPTION_NOTE),

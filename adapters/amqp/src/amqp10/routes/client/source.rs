@@ -12,7 +12,7 @@ use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SessionRe
 use super::receiving_link::ReceivingLink;
 use super::reserved::reply_node;
 use super::streams::{StreamKind, refuses_start};
-use super::subscriptions::{is_rabbitmq_topic, may_be_topic};
+use super::subscriptions::{is_exchange, may_be_topic};
 use super::{ServeEnd, link_ended};
 use crate::amqp10::client::{
     BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product, keeps_messages,
@@ -160,7 +160,7 @@ impl NodeReader {
         self.may_resume = true;
         let is_volatile = wants_subscription
             && match is_rabbitmq {
-                true => is_rabbitmq_topic(address),
+                true => is_exchange(address),
                 false => !response.source.as_ref().is_some_and(keeps_messages),
             };
         if is_volatile && config.requires_subscription {

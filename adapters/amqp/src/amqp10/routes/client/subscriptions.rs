@@ -52,7 +52,7 @@ pub(crate) fn may_be_topic(from: &SourceConfig, address: &str) -> bool {
 }
 
 /// Returns whether `address` is a topic of RabbitMQ, which has no durable subscriptions.
-pub(crate) fn is_rabbitmq_topic(address: &str) -> bool {
+pub(crate) fn is_exchange(address: &str) -> bool {
     address.starts_with("/exchange/") || address.starts_with("/topic/")
 }
 

@@ -89,8 +89,7 @@ impl PendingRequests {
     /// Completes the request that `reply` belongs to. Returns `false` if none is open.
     pub(crate) fn complete(&self, reply: Message) -> bool {
         let correlation = to_text(&reply.properties.correlation_id).0;
-        let request = self.table.lock().requests.remove(&*correlation);
-        let Some(request) = request else {
+        let Some(request) = self.table.lock().requests.remove(&*correlation) else {
             return false;
         };
         let outcome = to_outcome(reply, request.max_reply_bytes);
@@ -108,9 +107,8 @@ impl PendingRequests {
     /// Completes all requests as indeterminate, because the reply address is gone.
     pub(crate) fn abandon(&self) {
         for (_, request) in std::mem::take(&mut *self.table.lock()).requests {
-            request
-                .completer
-                .complete([(request.id, weida_bridge::Outcome::Indeterminate)]);
+            let outcome = (request.id, weida_bridge::Outcome::Indeterminate);
+            request.completer.complete([outcome]);
         }
     }
 }

@@ -16,7 +16,6 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -45,8 +44,6 @@ use crate::amqp10::termini::StoredRow;
 
 /// Maximum number of messages taken from the route at once.
 const BATCH: usize = 32;
-/// The first and the longest delay of a stored message or a copy that receivers keep returning.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// Number of stored messages waiting to be dead-lettered at which the address accepts no new ones.
 const MAX_PENDING_DEAD_LETTERS: usize = 64;
 /// Number and bytes of returned, stored messages at which the address accepts no new ones. The
@@ -246,9 +243,7 @@ impl OutgoingAddress {
     ) -> Arc<Subscriber> {
         let mut queue = self.queue.lock();
         queue.receivers.push(client);
-        let subscriber = queue
-            .subscribers
-            .add(Arc::clone(&self.wakers).into(), budget);
+        let subscriber = queue.subscribers.add(budget);
         self.report_receivers(&queue);
         subscriber
     }
@@ -339,7 +334,7 @@ impl OutgoingAddress {
             }
             return Poll::Ready(message);
         }
-        if was_full || queue.subscribers.poll_room(subscriber, cx).is_pending() {
+        if was_full || !queue.subscribers.has_room(subscriber, cx) {
             return Poll::Pending;
         }
         loop {
@@ -462,26 +457,22 @@ impl OutgoingAddress {
         }
         self.metrics.returned.inc();
         message.delivery_count += u32::from(!is_unprocessed);
-        message.return_count += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
-        let delay = match (disposition, message.return_count) {
-            (DeliveryResult::Settled(_), returns @ 2..) => BACKOFF
-                .0
-                .saturating_mul(1 << (returns - 2).min(16))
-                .min(BACKOFF.1),
-            _ => Duration::ZERO,
-        };
+        let is_settled = matches!(disposition, DeliveryResult::Settled(_));
+        message.return_count += u32::from(is_settled);
         let is_copy = matches!(message.owner, DeliveryOwner::Subscriber(_));
         if is_copy && is_declined {
             return self.fail(message, Outcome::Refused(Refusal::Rejected), detail);
         } else if is_copy && state.is_some() {
-            if let Some(message) = SubscriberCopy::enqueue(message, delay) {
+            if let Some(message) = SubscriberCopy::enqueue(message) {
                 return self.fail(message, Outcome::Unavailable, detail);
             }
         } else if is_declined {
             message.declined_by.push(client);
             self.decline(&mut self.queue.lock(), message);
         } else if message.is_stored() {
-            self.queue.lock().requeue(message, Instant::now() + delay);
+            let delay = message.retry_delay().filter(|_| is_settled);
+            let due = Instant::now() + delay.unwrap_or_default();
+            self.queue.lock().requeue(message, due);
         } else if *disposition == DeliveryResult::Lost {
             return self.fail(message, Outcome::Indeterminate, detail);
         } else {

@@ -3,6 +3,7 @@
 mod subscribers;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use weida_bridge::{DeliveryId, Envelope};
 
@@ -10,6 +11,9 @@ pub(crate) use self::subscribers::{Subscriber, SubscriberBudget, SubscriberCopy,
 use super::requests::PendingRequests;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::termini::{MessageRow, StoredRow};
+
+/// The first and the longest delay of a stored message or a copy that receivers keep returning.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
 /// A message that was taken from its route or the store, and that no receiver has settled.
 #[derive(Debug)]
@@ -60,6 +64,12 @@ impl UnsettledDelivery {
     /// Returns the size of the payload, the headers and the subject.
     pub(super) fn content_bytes(&self) -> usize {
         self.bytes() + self.envelope.headers.bytes() + self.subject.len()
+    }
+
+    /// Returns how long to wait before sending the message again, if it was returned repeatedly.
+    pub(super) fn retry_delay(&self) -> Option<Duration> {
+        let doublings = self.return_count.checked_sub(2)?.min(16);
+        Some(BACKOFF.1.min(BACKOFF.0 * (1 << doublings)))
     }
 
     /// Returns whether the message is in the store.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ pub(crate) struct SubscriberBudget {
     bytes: usize,
     /// When an address first found the budget used up.
     full_since: Option<Instant>,
-    /// The addresses that wait for room.
+    /// The addresses that wait for room in one of the subscribers.
     wakers: Vec<Waker>,
 }
 
@@ -52,8 +52,6 @@ pub(crate) struct Subscriber {
     budget: Arc<Mutex<SubscriberBudget>>,
     /// Runs while the link waits to resend a copy that it has returned.
     backoff: Mutex<StallTimer>,
-    /// Wakes the connections of the address.
-    waker: Waker,
 }
 
 impl Subscriber {
@@ -73,17 +71,19 @@ impl Subscriber {
         self.queue.lock().take().unwrap_or_default().into_values()
     }
 
-    /// If the subscriber is full, returns the start of its stall. A new link of a full connection
-    /// does not start another.
-    fn full_since(&self) -> Option<Instant> {
+    /// If the subscriber is full, registers `waker` and returns the start of the stall. A new link
+    /// of a full connection does not start another.
+    fn full_since(&self, waker: &Waker) -> Option<Instant> {
         let budget = &mut *self.budget.lock();
-        if budget.bytes < MAX_CONNECTION_BYTES {
-            return (self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES).then(Instant::now);
+        let since = match budget.bytes >= MAX_CONNECTION_BYTES {
+            true => *budget.full_since.get_or_insert_with(Instant::now),
+            false => (self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES).then(Instant::now)?,
+        };
+        // Unlike `will_wake`, this has no false negatives, which would grow the list.
+        if !budget.wakers.iter().any(|it| it.data() == waker.data()) {
+            budget.wakers.push(waker.clone());
         }
-        if !budget.wakers.iter().any(|it| it.will_wake(&self.waker)) {
-            budget.wakers.push(self.waker.clone());
-        }
-        Some(*budget.full_since.get_or_insert_with(Instant::now))
+        Some(since)
     }
 }
 
@@ -99,16 +99,13 @@ pub(crate) struct SubscriberCopy {
 
 impl SubscriberCopy {
     /// Queues a copy at its place in its subscriber's order. Returns any other message, and a copy
-    /// whose link is detached. The link sends nothing for `delay`.
-    pub(crate) fn enqueue(
-        message: UnsettledDelivery,
-        delay: Duration,
-    ) -> Option<UnsettledDelivery> {
+    /// whose link is detached. The link sends nothing during the copy's retry delay.
+    pub(crate) fn enqueue(message: UnsettledDelivery) -> Option<UnsettledDelivery> {
         let DeliveryOwner::Subscriber(copy) = &message.owner else {
             return Some(message);
         };
         let (subscriber, seq) = (Arc::clone(&copy.subscriber), copy.seq);
-        if !delay.is_zero() {
+        if let Some(delay) = message.retry_delay() {
             *subscriber.backoff.lock() = Some(Box::pin(tokio::time::sleep(delay)));
         }
         match &mut *subscriber.queue.lock() {
@@ -120,9 +117,7 @@ impl SubscriberCopy {
 
 impl Drop for SubscriberCopy {
     fn drop(&mut self) {
-        if self.subscriber.held_bytes.fetch_sub(self.bytes, Relaxed) >= MAX_BUFFERED_BYTES {
-            self.subscriber.waker.wake_by_ref();
-        }
+        self.subscriber.held_bytes.fetch_sub(self.bytes, Relaxed);
         let mut budget = self.subscriber.budget.lock();
         budget.bytes -= self.bytes;
         if budget.bytes < MAX_CONNECTION_BYTES {
@@ -140,17 +135,12 @@ pub(crate) struct Subscribers {
 }
 
 impl Subscribers {
-    pub(crate) fn add(
-        &mut self,
-        waker: Waker,
-        budget: Arc<Mutex<SubscriberBudget>>,
-    ) -> Arc<Subscriber> {
+    pub(crate) fn add(&mut self, budget: Arc<Mutex<SubscriberBudget>>) -> Arc<Subscriber> {
         let subscriber = Arc::new(Subscriber {
             queue: Mutex::new(Some(BTreeMap::new())),
             held_bytes: AtomicUsize::new(0),
             budget,
             backoff: Mutex::default(),
-            waker,
         });
         self.links.push((Arc::clone(&subscriber), None));
         subscriber
@@ -165,28 +155,23 @@ impl Subscribers {
         self.links.len()
     }
 
-    /// Ready when the address may take another message, for `taker` if a subscriber asks.
-    pub(crate) fn poll_room(
-        &mut self,
-        taker: Option<&Subscriber>,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
-        let mut room = Poll::Ready(());
+    /// Returns whether the address may take another message, for `taker` if a subscriber asks. If
+    /// not, `cx` is woken when that may have changed.
+    pub(crate) fn has_room(&mut self, taker: Option<&Subscriber>, cx: &mut Context<'_>) -> bool {
+        let mut has_room = true;
         for (subscriber, stall) in &mut self.links {
-            let Some(since) = subscriber.full_since() else {
+            let Some(since) = subscriber.full_since(cx.waker()) else {
                 *stall = None;
                 continue;
             };
             let stall = stall.get_or_insert_with(|| Box::pin(sleep_until(since + MAX_STALL)));
-            let is_taker = taker.is_some_and(|taker| std::ptr::eq(taker, &raw const **subscriber));
-            if is_taker || stall.as_mut().poll(cx).is_pending() {
-                room = Poll::Pending;
-            }
+            let is_taker = taker.is_some_and(|taker| std::ptr::eq(taker, Arc::as_ptr(subscriber)));
+            has_room &= !is_taker && stall.as_mut().poll(cx).is_ready();
         }
-        room
+        has_room
     }
 
-    /// Queues a copy for each subscriber that had room in [`poll_room`](Self::poll_room), and
+    /// Queues a copy for each subscriber that had room in [`has_room`](Self::has_room), and
     /// returns how many had none.
     pub(crate) fn copy(
         &mut self,
@@ -202,7 +187,7 @@ impl Subscribers {
             }
             subscriber.held_bytes.fetch_add(bytes, Relaxed);
             subscriber.budget.lock().bytes += bytes;
-            let copy = UnsettledDelivery {
+            SubscriberCopy::enqueue(UnsettledDelivery {
                 envelope: Arc::clone(&message.envelope),
                 subject: message.subject.clone(),
                 owner: DeliveryOwner::Subscriber(SubscriberCopy {
@@ -214,8 +199,7 @@ impl Subscribers {
                 declined_by: Vec::new(),
                 request: None,
                 ..*message
-            };
-            SubscriberCopy::enqueue(copy, Duration::ZERO);
+            });
         }
         missed
     }
