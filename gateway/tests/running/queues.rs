@@ -557,3 +557,24 @@ async fn absent_subscription_dead_letters_its_oldest_messages_and_gets_them_back
     hub.push("/in", "6").await;
     expect(&present, "6").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letter_of_a_deleted_subscription_is_rejected_and_blocks_nothing() {
+    let hub = Hub::run(EVENTS);
+    let subscribe = async || {
+        let consumer = hub.try_consumer(new_peer(), "/events", Some("site"));
+        consumer.await.unwrap()
+    };
+    let deleted = subscribe().await;
+    hub.push("/in", "1").await;
+    expect(&deleted, "1").await.reject().await.unwrap();
+    hub.wait_for("messages", 0);
+    deleted.delete_subscription().await.unwrap();
+    let other = subscribe().await;
+    hub.gateway
+        .request("POST", "deadletters:replay?route=events");
+    let dead = || hub.gateway.get("deadletters?route=events").to_string();
+    wait_until(|| dead().contains("was deleted or has expired"));
+    hub.push("/in", "2").await;
+    expect(&other, "2").await;
+}

@@ -82,6 +82,9 @@ pub enum OfferError {
     /// No durable subscription matches the message's topic.
     #[error("no durable subscription matches the topic")]
     NoSubscription,
+    /// The message is meant for one durable subscription, which was deleted or has expired.
+    #[error("the message's durable subscription was deleted or has expired")]
+    SubscriptionGone,
 }
 
 /// The statistics of a queue or of one durable subscription.

@@ -36,7 +36,10 @@ impl<C: Codec> QueueState<C> {
     ) -> Result<(), OfferError> {
         let limits = self.limits;
         if matching.is_empty() {
-            return Err(OfferError::NoSubscription);
+            return Err(match row.subscription {
+                Some(_) => OfferError::SubscriptionGone,
+                None => OfferError::NoSubscription,
+            });
         }
         let groups = matching.iter().filter_map(|id| self.groups.get(id));
         let mut full = groups.filter(|group| group.is_full(&limits));

@@ -90,7 +90,9 @@ impl QueueSink {
             match queue.offer(envelope) {
                 Ok(commit) => uncommitted.push(commit, delivery.id),
                 Err(error) => {
-                    if error != OfferError::NoSubscription || retries_unroutable {
+                    if error != OfferError::SubscriptionGone
+                        && (error != OfferError::NoSubscription || retries_unroutable)
+                    {
                         blocked.push((delivery.key, error));
                     }
                     self.refuse(queue, delivery.id, error);
@@ -148,6 +150,7 @@ impl QueueSink {
             OfferError::Full => Outcome::Refused(Refusal::QueueFull),
             OfferError::StoreFull => Outcome::Unavailable,
             OfferError::NoSubscription => Outcome::Published { copies, dropped },
+            OfferError::SubscriptionGone => Outcome::Refused(Refusal::Rejected),
         };
         self.sink
             .fail(id, outcome, format!("{}: {error}", queue.path()));
