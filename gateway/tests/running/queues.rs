@@ -578,3 +578,28 @@ async fn dead_letter_of_a_deleted_subscription_is_rejected_and_blocks_nothing() 
     hub.push("/in", "2").await;
     expect(&other, "2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn anonymous_producer_cannot_state_an_original_topic() {
+    let hub = Hub::run(&format!(
+        "require_client_identity = false
+        [[acl]]\nprincipals = ['anonymous']\nlistener = 'weida'\npublish = ['*']\nsubscribe = ['*']
+        {JOBS}"
+    ));
+    let (key, meta) = (
+        weida::extension_keys::ORIGINAL_TOPIC,
+        TransferMeta::default(),
+    );
+    let meta = meta.with_topic("a").with_extension(key, &"forged".into());
+    let producer = hub
+        .runtime
+        .queue_producer(ClientTls::new(Trust::by_address()));
+    producer
+        .connect(&format!("{}/jobs", hub.url))
+        .await
+        .unwrap();
+    producer.send_with(meta.unwrap(), b"1").await.unwrap();
+    let consumer = hub.consumer("/jobs").await;
+    let message = expect(&consumer, "1").await;
+    assert_eq!(message.meta().original_topic(), Some("a"));
+}

@@ -36,6 +36,10 @@ const MAX_HOPS: usize = 16;
 
 /// Adds the origin of a transfer to its message. Call this after its own headers are added.
 pub(crate) fn decode(envelope: &mut Envelope, meta: &IncomingMeta) {
+    // A claim is worthless without the keys of all who have passed it on.
+    if meta.peer.is_none_or(|peer| peer.key().is_none()) {
+        return;
+    }
     let headers = &mut envelope.headers;
     if let Some(topic) = meta
         .extension(ORIGINAL_TOPIC)
@@ -46,8 +50,7 @@ pub(crate) fn decode(envelope: &mut Envelope, meta: &IncomingMeta) {
     if let Some(ProducerSequence { key, name, number }) = ProducerSequence::of(meta) {
         push(headers, SEQUENCE_HEADER, &format!("{key} {number} {name}"));
     }
-    // A claim is worthless without the keys of all who have passed it on.
-    let Some(producer) = meta.producer().filter(|_| has_key(meta)) else {
+    let Some(producer) = meta.producer() else {
         return;
     };
     let hops = std::iter::once(producer.unverified()).chain(producer.relays());
@@ -70,10 +73,6 @@ pub(crate) fn decode_principal(envelope: &mut Envelope, name: &str) {
     if is_first && envelope.peer.is_some_and(|peer| peer.key().is_some()) {
         push(&mut envelope.headers, FORWARDED_PRINCIPAL_HEADER, name);
     }
-}
-
-fn has_key(meta: &IncomingMeta) -> bool {
-    meta.peer.is_some_and(|peer| peer.key().is_some())
 }
 
 /// Records the topic of a message that is about to get its destination's topic.
