@@ -37,14 +37,17 @@ pub(crate) struct DeadLetterIndex {
     pub(crate) next_number: u64,
     pub(crate) rows: BTreeMap<u64, DeadLetterUsage>,
     bytes: u64,
-    /// The payload bytes and row numbers of each topic's dead letters, by the topic's hash.
-    topics: HashMap<u64, (u64, BTreeSet<u64>)>,
-    /// The row numbers of the overflow of each full durable subscription, by the hash of its path.
-    overflow: HashMap<u64, BTreeSet<u64>>,
+    /// The overflow of each full durable subscription, by the hash of its path.
+    overflow: Groups,
+    /// The other dead letters, by the hash of their topic.
+    topics: Groups,
     hasher: RandomState,
     evicted: u64,
     last_eviction: Option<Instant>,
 }
+
+/// The payload bytes and row numbers of each group of dead letters.
+type Groups = HashMap<u64, (u64, BTreeSet<u64>)>;
 
 /// The space that one dead letter uses.
 #[derive(Clone, Copy, Debug)]
@@ -102,71 +105,70 @@ impl DeadLetterIndex {
         self.next_number = self.next_number.max(number + 1);
         self.rows.insert(number, usage);
         self.bytes += usage.bytes;
-        let (bytes, numbers) = self.topics.entry(usage.topic).or_default();
+        let (groups, key) = self.groups_of(usage);
+        let (bytes, numbers) = groups.entry(key).or_default();
         *bytes += usage.bytes;
         numbers.insert(number);
-        if let Some(subscription) = usage.overflow_of {
-            self.overflow
-                .entry(subscription)
-                .or_default()
-                .insert(number);
-        }
     }
 
     fn remove(&mut self, number: u64) -> Option<DeadLetterUsage> {
         let usage = self.rows.remove(&number)?;
         self.bytes -= usage.bytes;
-        if let Some(subscription) = usage.overflow_of
-            && let Some(numbers) = self.overflow.get_mut(&subscription)
-            && numbers.remove(&number)
-            && numbers.is_empty()
-        {
-            self.overflow.remove(&subscription);
-        }
-        let (bytes, numbers) = self.topics.get_mut(&usage.topic)?;
+        let (groups, key) = self.groups_of(usage);
+        let (bytes, numbers) = groups.get_mut(&key)?;
         *bytes -= usage.bytes;
         numbers.remove(&number);
         if numbers.is_empty() {
-            self.topics.remove(&usage.topic);
+            groups.remove(&key);
         }
         Some(usage)
+    }
+
+    /// Returns the map that lists a dead letter, and its key there.
+    const fn groups_of(&mut self, usage: DeadLetterUsage) -> (&mut Groups, u64) {
+        match usage.overflow_of {
+            Some(subscription) => (&mut self.overflow, subscription),
+            None => (&mut self.topics, usage.topic),
+        }
+    }
+
+    /// Returns the number and the size of either the overflow or the other dead letters.
+    fn size_of(&self, is_overflow: bool) -> (usize, u64) {
+        let count = self.overflow.values().map(|(_, rows)| rows.len()).sum();
+        let bytes = self.overflow.values().map(|(bytes, _)| bytes).sum();
+        match is_overflow {
+            true => (count, bytes),
+            false => (self.rows.len() - count, self.bytes - bytes),
+        }
     }
 
     /// Evicts dead letters from the index until the `new` one fits, and returns the
     /// evicted entries. Returns `None` if the queue is full and the route's policy does not evict.
     ///
-    /// The overflow of durable subscriptions goes first, and never displaces other dead letters.
-    /// Otherwise one absent subscriber would stop the route.
+    /// The bounds apply separately to the overflow of durable subscriptions and to the other dead
+    /// letters, so that neither displaces the other.
     fn evict_for(
         &mut self,
         new: DeadLetterUsage,
         bounds: &DeadLetterBounds,
     ) -> Option<Vec<(u64, DeadLetterUsage)>> {
-        let mut evicted = Vec::new();
-        while let Some(&oldest) = self.rows.keys().next() {
-            let too_many = self.rows.len() >= bounds.max_messages;
-            if !too_many && self.bytes + new.bytes <= bounds.max_bytes {
+        let (mut evicted, is_overflow) = (Vec::new(), new.overflow_of.is_some());
+        while let (count @ 1.., bytes) = self.size_of(is_overflow) {
+            let too_many = count >= bounds.max_messages;
+            if !too_many && bytes + new.bytes <= bounds.max_bytes {
                 break;
             }
-            if bounds.evicts_overflow {
-                let largest = self.overflow.values().max_by_key(|numbers| numbers.len());
-                if let Some(&victim) = largest.and_then(BTreeSet::first) {
-                    evicted.push((victim, self.remove(victim)?));
-                    continue;
-                }
-                // This exceeds the bounds by one dead letter, which the next one evicts.
-                if new.overflow_of.is_some() {
-                    break;
-                }
-            }
             let victim = match bounds.on_full {
-                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => {
-                    for (number, usage) in evicted {
-                        self.insert(number, usage);
-                    }
-                    return None;
+                _ if is_overflow => {
+                    let subscriptions = self.overflow.values().filter(|_| bounds.evicts_overflow);
+                    let (_, numbers) = subscriptions.max_by_key(|(_, numbers)| numbers.len())?;
+                    *numbers.first()?
                 }
-                DeadLetterOverflow::DropOldest => oldest,
+                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => return None,
+                DeadLetterOverflow::DropOldest => {
+                    let mut rows = self.rows.iter();
+                    *rows.find(|(_, usage)| usage.overflow_of.is_none())?.0
+                }
                 DeadLetterOverflow::EvictLargestTopic => {
                     let topics = self.topics.values();
                     let (_, numbers) = topics.max_by_key(|(bytes, numbers)| {
@@ -417,6 +419,50 @@ impl StoredDeadLetter {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             payload: message.payload,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overflow_and_other_dead_letters_do_not_displace_each_other() {
+        for (max_messages, max_bytes) in [(2, 100), (100, 2)] {
+            let mut index = DeadLetterIndex::default();
+            let mut push = |overflow_of, on_full, evicts_overflow| {
+                let bounds = DeadLetterBounds {
+                    max_messages,
+                    max_bytes,
+                    on_full,
+                    evicts_overflow,
+                };
+                let usage = DeadLetterUsage {
+                    bytes: 1,
+                    topic: 0,
+                    overflow_of,
+                    lacks_payload: false,
+                };
+                let evicted = index.evict_for(usage, &bounds)?;
+                index.insert(index.next_number, usage);
+                Some(Vec::from_iter(evicted.iter().map(|(number, _)| *number)))
+            };
+            let block = DeadLetterOverflow::Block;
+            for overflow_of in [Some(7), None, None, Some(7)] {
+                assert_eq!(push(overflow_of, block, true), Some(vec![]));
+            }
+            assert_eq!(push(None, block, true), None);
+            assert_eq!(push(Some(7), block, false), None);
+            assert_eq!(
+                push(None, DeadLetterOverflow::DropOldest, true),
+                Some(vec![1])
+            );
+            assert_eq!(
+                push(None, DeadLetterOverflow::EvictLargestTopic, true),
+                Some(vec![2])
+            );
+            assert_eq!(push(Some(7), block, true), Some(vec![0]));
         }
     }
 }

@@ -113,7 +113,7 @@ pub struct DeadLetterBounds {
     pub max_bytes: u64,
     /// The policy when either limit is reached.
     pub on_full: DeadLetterOverflow,
-    /// Whether the dead letters of full durable subscriptions are evicted before `on_full` applies.
+    /// Whether the dead letters of full durable subscriptions are evicted at their own limits.
     pub evicts_overflow: bool,
 }
 
