@@ -105,7 +105,9 @@ impl<C: Codec> QueueState<C> {
         let group = self.groups.get_mut(&attachment.group)?;
         self.next_consumer += 1;
         group.consumers.push_back(self.next_consumer);
-        group.active_at = now;
+        if std::mem::take(&mut group.has_progressed) {
+            group.active_at = now;
+        }
         let consumer = ConsumerState {
             attachment,
             identity: None,
@@ -285,7 +287,7 @@ impl<C: Codec> QueueState<C> {
         let max_attempts = self.limits.max_attempts;
         match verdict {
             Verdict::Done | Verdict::Expired | Verdict::Damaged => {
-                group.active_at = now;
+                (group.active_at, group.has_progressed) = (now, true);
                 if let Some((noticed, count)) = group.missed_notice
                     && (noticed, verdict) == (seq, Verdict::Done)
                 {

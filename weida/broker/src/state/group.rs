@@ -38,6 +38,9 @@ pub(super) struct Group {
     pub(super) bytes: u64,
     /// When a consumer last attached or settled a message, or the group was last empty.
     pub(super) active_at: Instant,
+    /// Whether a message was settled, or the group was empty, since a consumer last attached.
+    /// Otherwise attaching does not count as activity.
+    pub(super) has_progressed: bool,
     pub(super) dropped: u64,
     /// The number of missed messages that the consumer has not confirmed knowing of.
     pub(super) missed: u64,
@@ -79,6 +82,7 @@ impl Group {
             messages: 0,
             bytes: 0,
             active_at: now,
+            has_progressed: true,
             dropped: 0,
             missed: 0,
             missed_notice: None,
@@ -141,7 +145,7 @@ impl Group {
     /// Counts a new message.
     pub(super) fn push(&mut self, seq: u64, size: u32, now: Instant) {
         if self.messages == 0 {
-            (self.cursor, self.active_at) = (seq, now);
+            (self.cursor, self.active_at, self.has_progressed) = (seq, now, true);
         }
         self.add(size);
     }

@@ -360,6 +360,24 @@ fn senders_wait_while_a_full_subscription_cannot_dead_letter() {
 }
 
 #[test]
+fn consumer_that_only_reconnects_counts_as_stalled() {
+    for (settled, expected) in [(&[][..], Ok(())), (&[0], Err(OfferError::Full))] {
+        let mut queue = Fixture::new(true);
+        let group = queue.register(1, "site", "");
+        queue.send("a", 2);
+        queue.state.limits.max_messages = 1;
+        queue.register(2, "other", "");
+        let consumer = queue.attach(group, 1, "", 1);
+        queue.receive(consumer);
+        queue.settle(consumer, settled, Verdict::Done);
+        queue.state.detach(consumer);
+        queue.now += STALLED_AFTER;
+        queue.attach(group, 2, "", 1);
+        assert_eq!(queue.offer("a"), expected);
+    }
+}
+
+#[test]
 fn drop_policy_does_not_wait_for_an_active_consumer() {
     let mut queue = Fixture::new(true);
     (
