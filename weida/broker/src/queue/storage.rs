@@ -1,11 +1,12 @@
 //! The task that loads a queue from the store, and then keeps the store up to date.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
@@ -21,6 +22,8 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 const STORE_RETRY: Duration = Duration::from_millis(500);
 /// Interval between checks for expired messages and subscriptions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long consumers wait for a store that does not take the overflow of their subscriptions.
+const OVERFLOW_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two log lines about full subscriptions.
 const OVERFLOW_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -202,10 +205,10 @@ impl<C: Codec> Queue<C> {
                 self.has_overflow.notified().await;
                 continue;
             };
-            let (count, cause) = (seqs.len() as u64, DeadLetterCause::SubscriptionFull);
+            let count = seqs.len() as u64;
             let fate = if self.limits().drop_oldest {
                 Overflow::Dropped
-            } else if self.dead_letter(seqs, cause, id).await.is_some() {
+            } else if self.dead_letter_overflow(seqs, id).await {
                 Overflow::DeadLettered
             } else {
                 Overflow::Failed
@@ -228,6 +231,17 @@ impl<C: Codec> Queue<C> {
                 }
             }
             tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Returns whether the store has taken the messages. A full store may wait for an operator.
+    async fn dead_letter_overflow(&self, seqs: Vec<u64>, id: GroupId) -> bool {
+        let mut stored = pin!(self.dead_letter(seqs, DeadLetterCause::SubscriptionFull, id));
+        loop {
+            match timeout(OVERFLOW_WAIT, &mut stored).await {
+                Ok(count) => return count.is_some(),
+                Err(_) => self.update(|state, _| state.recall_overflow()),
+            }
         }
     }
 

@@ -125,6 +125,17 @@ impl<C: Codec> QueueState<C> {
         seqs.into_iter().for_each(|seq| self.remove(id, seq));
     }
 
+    /// Lets connected consumers have their messages while the store does not take the overflow.
+    /// Those that the store is still writing may then also become dead letters.
+    pub(crate) fn recall_overflow(&mut self) {
+        for id in self.overfull.clone() {
+            if self.groups.get(&id).is_some_and(Group::has_consumers) {
+                self.overfull.remove(&id);
+                self.end_overflow(id, Overflow::Failed);
+            }
+        }
+    }
+
     /// Removes expired messages, and returns their number. One that a consumer holds stays until
     /// that consumer has reported on it.
     pub(crate) fn expire_messages(&mut self, now: Instant) -> usize {

@@ -378,6 +378,35 @@ fn consumer_that_only_reconnects_counts_as_stalled() {
 }
 
 #[test]
+fn returning_consumer_gets_the_overflow_that_the_store_does_not_take() {
+    let mut queue = Fixture::new(true);
+    queue.state.limits.max_messages = 1;
+    let group = queue.register(1, "site", "");
+    queue.send("a", 1);
+    queue.register(2, "other", "");
+    queue.send("a", 1);
+    assert_eq!(queue.state.take_overflow(), Some((group, vec![0])));
+    queue.state.recall_overflow();
+    let consumer = queue.attach(group, 1, "", 9);
+    assert_eq!(queue.receive(consumer), [1]);
+    queue.state.recall_overflow();
+    assert_eq!(queue.receive(consumer), [0]);
+    queue.state.limits.max_messages = 9;
+    queue.send("a", 1);
+    assert_eq!(queue.receive(consumer), [2]);
+    queue.state.end_overflow(group, Overflow::DeadLettered);
+    assert_eq!(
+        queue
+            .state
+            .describe(group, queue.now)
+            .unwrap()
+            .stats
+            .messages,
+        3
+    );
+}
+
+#[test]
 fn drop_policy_does_not_wait_for_an_active_consumer() {
     let mut queue = Fixture::new(true);
     (
