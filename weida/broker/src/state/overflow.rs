@@ -52,15 +52,25 @@ impl<C: Codec> QueueState<C> {
             return Err(OfferError::Full);
         }
         self.overfull.extend(full.clone().map(|group| group.id));
+        let exceeds = |group: &Group, (messages, bytes)| {
+            group.messages.saturating_sub(messages) >= EXCESS_MESSAGES
+                || group.bytes.saturating_sub(bytes) >= EXCESS_BYTES
+        };
+        // The messages that consumers hold cannot be given up, so waiting would not help.
         let is_far_over = full.any(|group| {
-            group.messages.saturating_sub(limits.max_messages) >= EXCESS_MESSAGES
-                || group.bytes.saturating_sub(limits.max_bytes) >= EXCESS_BYTES
+            exceeds(group, (limits.max_messages, limits.max_bytes))
+                && exceeds(group, self.unsettled_size(group))
         });
         self.has_overflow |= is_far_over;
-        match is_far_over {
-            true => Err(OfferError::Full),
-            false => Ok(()),
-        }
+        (!is_far_over).then_some(()).ok_or(OfferError::Full)
+    }
+
+    /// Returns the number and the size of the messages that a group's consumers hold.
+    fn unsettled_size(&self, group: &Group) -> (u64, u64) {
+        let consumers = (group.consumers.iter()).filter_map(|key| self.consumers.get(key));
+        let seqs = consumers.flat_map(|consumer| &consumer.unsettled);
+        let sizes = seqs.filter_map(|seq| Some(u64::from(self.log.row(*seq)?.size)));
+        sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size))
     }
 
     /// Returns whether [`take_overflow`](Self::take_overflow) should be called.

@@ -407,6 +407,22 @@ fn returning_consumer_gets_the_overflow_that_the_store_does_not_take() {
 }
 
 #[test]
+fn large_message_at_a_stalled_consumer_does_not_stop_the_senders() {
+    let mut queue = Fixture::new(true);
+    let group = queue.register(1, "site", "");
+    queue.state.restore(IndexEntry {
+        size: 32 << 20,
+        ..queue.entry(0)
+    });
+    let consumer = queue.attach(group, 1, "", 1);
+    assert_eq!(queue.receive(consumer), [0]);
+    queue.register(2, "other", "");
+    queue.now += STALLED_AFTER;
+    queue.send("a", 1);
+    assert_eq!(queue.overflow(Overflow::DeadLettered), [1]);
+}
+
+#[test]
 fn drop_policy_does_not_wait_for_an_active_consumer() {
     let mut queue = Fixture::new(true);
     (
