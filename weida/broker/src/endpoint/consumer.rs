@@ -185,7 +185,7 @@ impl<C: Codec> ConsumerTask<C> {
             None if !self.consumer.is_connection_lost() => Ending::Settled(Verdict::Requeued),
             // A peer with the runtime's capability, such as a gateway, never closes a connection
             // because of a message. An unstable link must not make its messages look like poison.
-            None if self.consumer.has_capability() => Ending::Settled(Verdict::Released),
+            None if self.consumer.has_capability() => Ending::Settled(Verdict::Interrupted),
             None => Ending::Settled(Verdict::Lost),
         }
     }
@@ -221,9 +221,7 @@ impl<C: Codec> ConsumerTask<C> {
                                         Verdict::Done | Verdict::Expired | Verdict::Damaged => {
                                             pauses = 0;
                                         }
-                                        Verdict::Released | Verdict::Requeued | Verdict::Lost => {
-                                            has_returned = true;
-                                        }
+                                        _ => has_returned = true,
                                     }
                                     match state.settle(self.key, seq, verdict, now) {
                                         Some(attempts) => poison(verdict, attempts),

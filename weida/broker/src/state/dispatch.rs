@@ -93,6 +93,8 @@ pub(crate) enum Verdict {
     Damaged,
     /// The message was returned without an attempt to process it.
     Released,
+    /// The connection ended with the message in flight, but not because of it.
+    Interrupted,
     /// The consumer failed to process the message.
     Requeued,
     /// The connection ended with the message in flight.
@@ -301,6 +303,8 @@ impl<C: Codec> QueueState<C> {
                 return None;
             }
             Verdict::Released => {}
+            // The entry marks the next delivery as a redelivery.
+            Verdict::Interrupted => _ = group.failures.entry(seq).or_default(),
             Verdict::Requeued => {
                 let failures = group.failures.entry(seq).or_default();
                 failures.requeues += 1;

@@ -423,6 +423,21 @@ fn large_message_at_a_stalled_consumer_does_not_stop_the_senders() {
 }
 
 #[test]
+fn interrupted_delivery_is_a_redelivery_but_never_poison() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 1);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 99);
+    for attempt in 0..9 {
+        assert_eq!(queue.notices(consumer), [(0, attempt > 0, 0)]);
+        assert!(
+            queue
+                .settle(consumer, &[0], Verdict::Interrupted)
+                .is_empty()
+        );
+    }
+}
+
+#[test]
 fn drop_policy_does_not_wait_for_an_active_consumer() {
     let mut queue = Fixture::new(true);
     (
