@@ -113,7 +113,7 @@ impl<C: Codec> ConsumerTask<C> {
     async fn write(&self, message: &C::Message, notice: Notice, hasher: &RandomState) -> Sent {
         if C::expires_at(message).is_some_and(|at| at <= Instant::now()) {
             self.queue.counters.expired.fetch_add(1, Relaxed);
-            return self.unsent(Ending::Settled(Verdict::Expired));
+            return self.unsent(Ending::Settled(Verdict::Skipped));
         }
         let Some(outgoing) = C::encode(message, self.consumer.has_capability(), hasher) else {
             return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
@@ -218,7 +218,7 @@ impl<C: Codec> ConsumerTask<C> {
                                 Ending::Rejected(cause) => cause,
                                 Ending::Settled(verdict) => {
                                     match verdict {
-                                        Verdict::Done | Verdict::Expired | Verdict::Damaged => {
+                                        Verdict::Done | Verdict::Skipped | Verdict::Damaged => {
                                             pauses = 0;
                                         }
                                         _ => has_returned = true,
@@ -250,13 +250,13 @@ impl<C: Codec> ConsumerTask<C> {
 
     async fn dead_letter(&self, seq: u64, cause: DeadLetterCause) -> Ending {
         let _permit = self.queue.dead_letter_permits.acquire().await;
-        Ending::Settled(
-            match self.queue.dead_letter(vec![seq], cause, self.group).await {
-                Some(0) => Verdict::Damaged,
-                Some(_) => Verdict::Done,
-                None => Verdict::Released,
-            },
-        )
+        let stored = self.queue.dead_letter(vec![seq], cause, self.group).await;
+        Ending::Settled(match stored {
+            Some(0) => Verdict::Damaged,
+            Some(_) if matches!(cause, DeadLetterCause::Rejected(_)) => Verdict::Done,
+            Some(_) => Verdict::Skipped,
+            None => Verdict::Released,
+        })
     }
 }
 

@@ -85,10 +85,10 @@ pub(crate) enum Takeover {
 /// The result of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The message was processed or dead-lettered.
+    /// The consumer has processed or rejected the message.
     Done,
-    /// The message has expired, and was not sent.
-    Expired,
+    /// The message has expired or was dead-lettered, and the consumer may not have seen it.
+    Skipped,
     /// The message cannot be read from the store.
     Damaged,
     /// The message was returned without an attempt to process it.
@@ -288,7 +288,7 @@ impl<C: Codec> QueueState<C> {
         }
         let max_attempts = self.limits.max_attempts;
         match verdict {
-            Verdict::Done | Verdict::Expired | Verdict::Damaged => {
+            Verdict::Done | Verdict::Skipped | Verdict::Damaged => {
                 (group.active_at, group.has_progressed) = (now, true);
                 if let Some((noticed, count)) = group.missed_notice
                     && (noticed, verdict) == (seq, Verdict::Done)
