@@ -603,3 +603,20 @@ async fn anonymous_producer_cannot_state_an_original_topic() {
     let message = expect(&consumer, "1").await;
     assert_eq!(message.meta().original_topic(), Some("a"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn discarded_overflow_counts_as_dropped() {
+    let events = EVENTS.replace("'subscriptions'", "'subscriptions', max_messages = 1");
+    let hub = Hub::run(&format!("{events}dead_letter.to = 'discard'"));
+    let subscribe = async || {
+        let consumer = hub.try_consumer(new_peer(), "/events", Some("site"));
+        consumer.await.unwrap()
+    };
+    subscribe().await.close().await;
+    let present = subscribe().await;
+    for payload in ["1", "2"] {
+        hub.push("/in", payload).await;
+        expect(&present, payload).await.ack().await.unwrap();
+    }
+    hub.wait_for("dropped", 1);
+}

@@ -75,6 +75,12 @@ pub trait QueueStore<M>: Send + Sync + 'static {
         subscription: Option<u64>,
     ) -> StoreFuture<'_, ()>;
 
+    /// Returns `false` if [`dead_letter`](Self::dead_letter) discards messages. The overflow of a
+    /// full subscription then counts as dropped, and is not passed to it.
+    fn keeps_dead_letters(&self) -> bool {
+        true
+    }
+
     /// Reports the size of the queue's messages, so that the store can enforce a quota.
     fn set_stored_bytes(&self, _bytes: u64) {}
 }

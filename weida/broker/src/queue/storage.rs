@@ -206,7 +206,7 @@ impl<C: Codec> Queue<C> {
                 continue;
             };
             let count = seqs.len() as u64;
-            let fate = if self.limits().drop_oldest {
+            let fate = if self.limits().drop_oldest || !self.store.keeps_dead_letters() {
                 Overflow::Dropped
             } else if self.dead_letter_overflow(seqs, id).await {
                 Overflow::DeadLettered

@@ -196,6 +196,11 @@ impl QueueStore<Envelope> for GatewayStore {
         })
     }
 
+    fn keeps_dead_letters(&self) -> bool {
+        let route = self.dead_letter_route();
+        route.is_none_or(|route| route.settings().dead_letter != DeadLetterTarget::Discard)
+    }
+
     fn set_stored_bytes(&self, bytes: u64) {
         self.storage.spool().set_spooled_bytes(bytes);
     }
