@@ -18,8 +18,8 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 use weida::{
-    Acknowledgement, ConnectionId, ErrorCode, IncomingRequest, IncomingTransfer, Reporter,
-    SUBSCRIPTION_CONTENT_TYPE, TransferMeta, codes,
+    Acknowledgement, ConnectionId, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode, IncomingRequest,
+    IncomingTransfer, Reporter, SUBSCRIPTION_CONTENT_TYPE, TransferMeta, codes,
 };
 
 use super::host::{Host, Inlet, InletResult};
@@ -121,7 +121,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             true => &mut self.unread,
             false => &mut self.unread_unconfirmed,
         };
-        let code = if meta.content_type.as_deref() == Some(SUBSCRIPTION_CONTENT_TYPE) {
+        let kind = meta.content_type.as_deref().unwrap_or_default();
+        let code = if let SUBSCRIPTION_CONTENT_TYPE | DELETE_SUBSCRIPTION_CONTENT_TYPE = kind {
             codes::UNSUPPORTED
         } else if meta.peer.is_none_or(|peer| peer.key().is_none())
             && meta.producer_sequence().is_some()
