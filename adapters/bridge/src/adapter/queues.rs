@@ -28,7 +28,7 @@ pub struct QueueInfo {
     pub peer: Option<String>,
     /// For a subscription, its topic filter.
     pub filter: Option<String>,
-    /// The routes that fill it. The first one keeps its dead letters.
+    /// The routes that fill it. The first one that stores dead letters keeps those of the queue.
     pub routes: Vec<String>,
     /// Stored messages, including the unacknowledged ones.
     pub messages: u64,

@@ -123,6 +123,9 @@ impl IncomingMeta {
 
     /// Returns the topic as the message's source named it, such as `plant/7/temp` for an MQTT
     /// message. This is [`topic`](Self::topic) unless a gateway has translated or renamed it.
+    ///
+    /// This is the sender's claim. A weida peer with a key can state any topic, and no gateway
+    /// checks it against an ACL. Base access decisions on the field `topic`.
     pub fn original_topic(&self) -> Option<&str> {
         self.text(keys::ORIGINAL_TOPIC).or(self.topic.as_deref())
     }
@@ -224,7 +227,10 @@ impl TransferMeta {
     ///
     /// `name` identifies the producer among those with the same key, which the sender must have.
     /// Count upward, and never use a number for two messages, not even after a restart: the queue
-    /// would confirm the second one without storing it. The published `weida-broker` ignores this.
+    /// would confirm the second one without storing it.
+    ///
+    /// A path with durable subscriptions ignores the number and stores a resend again. So does the
+    /// published `weida-broker`.
     ///
     /// # Errors
     ///

@@ -30,9 +30,10 @@ pub struct ConsumerOptions {
     /// bytes. When it connects, the queue closes an earlier connection with that key and name, and
     /// redelivers its messages at once instead of after the idle timeout.
     ///
-    /// On Linux, the default recognizes a process that restarts on the same machine. Set a name if
-    /// a worker can restart elsewhere, such as in a new container. Of two running workers with one
-    /// name, only the later one gets messages.
+    /// On Linux, the default is the lowest slot that no running worker on this machine holds. A
+    /// restarted worker gets its old name only if no lower slot is free. Set a name if the number
+    /// of workers varies, or if one can restart elsewhere, such as in a new container. Of two
+    /// running workers with one name, only the later one gets messages.
     pub instance: Option<String>,
     /// Maximum payload size for [`QueueConsumer::recv`], in bytes. Defaults to 64 MiB.
     pub max_message_bytes: usize,

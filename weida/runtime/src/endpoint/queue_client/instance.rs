@@ -30,8 +30,10 @@ impl Instance {
 /// Takes the first name of `scope` that no process on this machine holds.
 ///
 /// The kernel frees an abstract socket address when its process ends, however that happens. So a
-/// restarted worker gets its predecessor's name, and one that is only slow keeps its own. Such
-/// addresses belong to one network namespace of one boot, so both are part of the name.
+/// restarted worker gets its predecessor's name unless a lower one is free, and one that is only
+/// slow keeps its own.
+///
+/// Such addresses belong to one network namespace of one boot, so both are part of the name.
 #[cfg(target_os = "linux")]
 fn reserve(scope: &str) -> Option<(String, UnixDatagram)> {
     use std::os::linux::net::SocketAddrExt as _;
