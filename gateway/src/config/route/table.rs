@@ -52,7 +52,7 @@ pub struct RouteOptions {
     /// source queue, which gives up the order of its messages.
     pub ordering: Ordering,
     /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
-    /// key stay in order. The default is the AMQP 1.0 `group-id` if there is one, or the topic.
+    /// key stay in order. The default is the message group if the source has one, or the topic.
     pub ordering_key: Option<String>,
     /// Limits the rate at which the route delivers messages.
     pub rate_limit: Option<RateLimit>,
