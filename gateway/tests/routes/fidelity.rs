@@ -46,7 +46,10 @@ fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
     assert_eq!(received.topic.as_str(), topic);
     assert_eq!(received.payload, sent.payload);
     assert_eq!(received.content_type, sent.content_type);
-    assert!(received.headers == sent.headers, "the headers differ");
+    // The route has renamed the topic. Only a weida destination passes this header on.
+    let mut headers = received.headers.clone();
+    headers.retain(|name, _| name != "gateway.original-topic");
+    assert!(headers == sent.headers, "the headers differ");
 }
 
 /// Starts a gateway that publishes with route "up", and one that subscribes with route "down".
