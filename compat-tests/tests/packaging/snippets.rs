@@ -21,7 +21,9 @@ fn every_script_of_the_book_is_well_formed() {
                 "python3",
                 ["-c", "import json, sys; json.loads(sys.argv[1])"],
             ),
-            "conf" | "ini" | "rust" | "rust,ignore" | "text" | "toml" => continue,
+            "conf" | "ini" | "text" | "toml" => continue,
+            // Rust blocks are documentation tests.
+            "rust" | "rust,ignore" | "rust,no_run" => continue,
             _ => panic!("{location}: no test reads a block of {language:?}"),
         };
         let read = Command::new(program)
