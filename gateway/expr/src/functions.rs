@@ -8,14 +8,14 @@ use cel::common::ast::operators;
 use cel::common::functions::Function;
 use cel::common::types::{
     CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelOptional, CelString, CelUInt,
-    DYN_TYPE, INT_TYPE, Type, UNKNOWN_TYPE,
+    DYN_TYPE, INT_TYPE, Kind, Type, UNKNOWN_TYPE,
 };
 use cel::common::value::{CowVal, StaticVal, Val};
 use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
 use regex::{Regex, RegexBuilder};
 
 use crate::error::{CompileProblem, shorten};
-use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH};
+use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
 pub(crate) const CHARGE: &str = "@charge";
@@ -51,6 +51,7 @@ fn environment() -> Result<Env, DeclarationError> {
     let mut env = Env::stdlib();
     env.add_extension(extensions::strings)?;
     env.add_extension(extensions::math)?;
+    env.add_extension(time::extension)?;
     let inserted: [(&str, Function); 3] = [(CHARGE, charge), (REPEAT, repeat), (MATCHES, matches)];
     let arithmetic = ARITHMETIC.map(|(_, name, function)| (name, function));
     for (name, function) in inserted.into_iter().chain(arithmetic) {
@@ -104,7 +105,7 @@ pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
                 1..=2
             )
             | (true, "replace", 2..=3)
-    )
+    ) || time::exists(name, is_method, arguments)
 }
 
 /// Returns the function that replaces an arithmetic operator.
@@ -167,9 +168,15 @@ fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallRe
             _ => left % right,
         })));
     }
-    match left.as_adder() {
-        Some(adder) if OPERATOR == '+' && left.get_type().kind() == right.get_type().kind() => {
+    let kinds = [left, right].map(|value| value.get_type().kind());
+    let is_time = |kind: &Kind| matches!(kind, Kind::Timestamp | Kind::Duration);
+    let are_times = kinds.iter().all(is_time);
+    match (OPERATOR, left.as_adder(), left.as_subtractor()) {
+        ('+', Some(adder), _) if are_times || kinds[0] == kinds[1] => {
             Ok(CowVal::Owned(adder.add(right)?.into_owned()))
+        }
+        ('-', _, Some(subtractor)) if are_times => {
+            Ok(CowVal::Owned(subtractor.sub(right)?.into_owned()))
         }
         _ => Err(wrong_types(&OPERATOR.to_string(), &args)),
     }

@@ -10,6 +10,7 @@
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `functions` | arithmetic on mixed numbers, compiled patterns and the step limit |
+//! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `scope` | provides the variables of one message |
 //! | `output` | encodes results |
@@ -27,13 +28,14 @@ mod rewrite;
 mod scope;
 #[cfg(test)]
 mod tests;
+mod time;
 
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 8] = [
+const VARIABLES: [&str; 9] = [
     "json",
     "cbor",
     "payload",
@@ -42,6 +44,7 @@ const VARIABLES: [&str; 8] = [
     "headers",
     "content_type",
     "principal",
+    "received_at",
 ];
 
 /// Maximum length of an expression, in bytes.

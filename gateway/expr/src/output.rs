@@ -8,8 +8,8 @@ use cel::common::types::{
 use cel::common::value::Val;
 use serde::ser::{Error as _, Serialize, Serializer};
 
-use crate::MAX_VALUE_DEPTH;
 use crate::error::EvalProblem;
+use crate::{MAX_VALUE_DEPTH, time};
 
 fn wrong_type(value: &dyn Val, expected: &'static str) -> EvalProblem {
     EvalProblem::ResultType {
@@ -31,7 +31,7 @@ pub(crate) fn condition(value: &dyn Val) -> Result<bool, EvalProblem> {
     condition.ok_or_else(|| wrong_type(value, "true or false"))
 }
 
-/// Returns the text of a string, number or boolean.
+/// Returns the text of a string, number, boolean, timestamp or duration.
 pub(crate) fn text(value: &dyn Val) -> Result<String, EvalProblem> {
     let value = unwrap_optional(value);
     let text = value
@@ -57,6 +57,7 @@ pub(crate) fn text(value: &dyn Val) -> Result<String, EvalProblem> {
             .downcast_ref::<CelBool>()
             .map(|flag| flag.inner().to_string())
     })
+    .or_else(|| time::text(value))
     .ok_or_else(|| wrong_type(value, "text, a number or a boolean"))
 }
 
@@ -148,6 +149,8 @@ impl Serialize for Encoder<'_, '_> {
             }))
         } else if value.downcast_ref::<CelNull>().is_some() {
             out.serialize_unit()
+        } else if let Some(text) = time::text(value) {
+            out.serialize_str(&text)
         } else {
             let name = value.get_type().name();
             Err(S::Error::custom(format_args!(

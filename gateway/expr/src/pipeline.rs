@@ -121,6 +121,12 @@ impl Pipeline {
         self.expressions.transform.is_some() || ["json", "cbor", "payload"].into_iter().any(is_read)
     }
 
+    /// Returns whether an expression reads the arrival time.
+    #[must_use]
+    pub fn reads_arrival(&self) -> bool {
+        self.reads.field("received_at").is_some()
+    }
+
     /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
     ///
     /// The deletion of a retained message or of a key has no payload. It is not transformed, and

@@ -348,6 +348,8 @@ fn is_integer(tree: &IdedExpr) -> bool {
         Expr::Literal(LiteralValue::Int(_)) => true,
         Expr::Call(call) => match call.func_name.as_str() {
             "int" | "size" | "indexOf" | "lastIndexOf" => true,
+            "unixMillis" | "unixMicros" | "unixNanos" => true,
+            name if name.starts_with("get") => true,
             name if name == operators::NEGATE || functions::mixed_arithmetic(name).is_some() => {
                 call.args.iter().all(is_integer)
             }

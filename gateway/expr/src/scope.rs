@@ -9,10 +9,10 @@ use cel::context::VariableResolver;
 use cel::{Context, ExecutionError, Value};
 use weida_bridge::{Envelope, Principal};
 
-use crate::Expression;
 use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
+use crate::{Expression, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
@@ -129,6 +129,7 @@ impl VariableResolver for Resolver<'_, '_> {
             "headers" => CowVal::Borrowed(scope.headers.get_or_init(|| scope.headers())),
             "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
             "principal" => CowVal::owned(CelString::from(scope.principal())),
+            "received_at" => CowVal::owned(time::from_nanos(envelope.arrival_nanos())),
             _ => {
                 let index: usize = name.strip_prefix('@')?.parse().ok()?;
                 CowVal::Borrowed(self.patterns.get(index)?)

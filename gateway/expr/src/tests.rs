@@ -13,6 +13,8 @@ fn message(payload: impl AsRef<[u8]>) -> Envelope {
     let payload = Bytes::copy_from_slice(payload.as_ref());
     let mut envelope = Envelope::new(Topic::new(&MQTT, "plant/7/temp"), payload, Instant::now());
     envelope.headers.push("x-site", "ulm").unwrap();
+    // 2026-01-01T00:00:00.123000456Z
+    envelope.arrival = 1_767_225_600_123_000_456.try_into().ok();
     envelope
 }
 
@@ -112,6 +114,45 @@ fn expressions_read_the_message() {
         (
             "[type(json.id) == string, b'hi', principal, content_type]",
             r#"[true,"aGk=","",""]"#,
+        ),
+    ] {
+        assert_eq!(eval(text, payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn times_convert_and_compute() {
+    let payload = r#"{"time":"2026-01-01T01:00:30+01:00","ms":1767225600123,"s":1767225600}"#;
+    for (text, expected) in [
+        ("int(timestamp(json.time))", "1767225630"),
+        ("received_at.unixNanos()", "1767225600123000456"),
+        ("received_at.unixMicros() / 1000", "1767225600123"),
+        ("timestamp(json.ms / 1000).unixMillis()", "1767225600123"),
+        ("string(timestamp(json.s))", "2026-01-01T00:00:00Z"),
+        (
+            "[received_at, timestamp(json.time) - timestamp(json.s)]",
+            r#"["2026-01-01T00:00:00.123000456Z","30s"]"#,
+        ),
+        (
+            "timestamp(json.time) - received_at < duration('1m')",
+            "true",
+        ),
+        ("(received_at - duration('1h')).getFullYear()", "2025"),
+        (
+            "(duration('90m') + received_at).getHours('Asia/Tokyo')",
+            "10",
+        ),
+        (
+            "timestamp(json.ms)",
+            "`timestamp` failed: timestamp out of range",
+        ),
+        (
+            "timestamp(json.ms + 0.5)",
+            "`timestamp` failed: timestamp out of range",
+        ),
+        (
+            "timestamp(json.s * 10).unixNanos()",
+            "`unixNanos` failed: timestamp out of range",
         ),
     ] {
         assert_eq!(eval(text, payload), expected, "{text}");
@@ -363,6 +404,9 @@ fn expression_text() -> impl Strategy<Value = String> {
         "null",
         "true",
         "int",
+        "received_at",
+        "timestamp(-62135596800)",
+        "duration('-2562047h')",
     ]);
     let forms = prop::sample::select(vec![
         "(A + B)",
@@ -399,6 +443,10 @@ fn expression_text() -> impl Strategy<Value = String> {
         "(A).lastIndexOf('é', B)",
         "(A).indexOf('', B)",
         "(A).replace('', 'x', B)",
+        "timestamp(A)",
+        "duration(A)",
+        "(A).getDayOfYear('-23:59')",
+        "(A).unixNanos()",
         "math.abs(A)",
         "math.least(A, B)",
         "math.bitShiftLeft(A, B)",

@@ -58,19 +58,16 @@ impl Replay {
                         .take_dead_letter(storage, number, *applies_when)
                         .await
                 }
-                // Assign a new ID, because a destination that deduplicates by ID would drop the
-                // message otherwise.
-                Self::History(_) => storage
-                    .read_delivered(number)
-                    .await
-                    .map(|envelope| Envelope {
-                        id: MessageId::next_replay(),
-                        ..envelope
-                    }),
+                Self::History(_) => storage.read_delivered(number).await,
             };
             let Some(mut envelope) = envelope else {
                 continue;
             };
+            envelope.pin_arrival();
+            if matches!(self, Self::History(_)) {
+                // A destination that deduplicates by ID would drop the message otherwise.
+                envelope.id = MessageId::next_replay();
+            }
             envelope.received_at = Instant::now();
             envelope.expires_at = None;
             for source in &mut window.sources {

@@ -182,6 +182,10 @@ fn evaluate<'a>(
         let reason = "the payload was being streamed when a reload added expressions that read it";
         return Err((Outcome::Dropped(DropCause::BadPayload), reason.into()));
     }
+    if pipeline.reads_arrival() {
+        // A replay then computes the same time, to the nanosecond.
+        envelope.pin_arrival();
+    }
     match pipeline.evaluate(envelope, steps) {
         Ok(Verdict::Forward(mut changes)) => {
             envelope.name_values = std::mem::take(&mut changes.name_values);

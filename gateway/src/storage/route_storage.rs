@@ -146,6 +146,7 @@ impl RouteStorage {
             expires_at: None,
             redeliverable: true,
             received_at: Instant::now(),
+            arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),
             ..Envelope::clone(&dead_letter.envelope)
         };
         let (mut source, mut acks) = (route.source(), Vec::new());

@@ -175,11 +175,7 @@ impl<'a> MessageRow<'a> {
                 .headers
                 .iter()
                 .map(|(name, value)| (name.into(), value.into()))
-                .chain(
-                    envelope
-                        .expression_state()
-                        .map(|(name, value)| (name, value.into())),
-                )
+                .chain(envelope.expression_state())
                 .collect(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             session: envelope.session.as_deref().map(SessionRow::new),
@@ -214,7 +210,13 @@ impl<'a> MessageRow<'a> {
     /// Rebuilds the message. Returns `None` if a field has a value that this release does not
     /// write.
     pub(crate) fn envelope(self, clock: &StoreClock, to_weida: bool) -> Option<Envelope> {
-        self.envelope_with_instants(|at| clock.instant(at), to_weida)
+        let age = clock.before_start(self.received_at);
+        let mut envelope = self.envelope_with_instants(|at| clock.instant(at), to_weida)?;
+        // An `Instant` cannot represent a time before the start.
+        if let Some(age) = age {
+            envelope.backdate_arrival(age);
+        }
+        Some(envelope)
     }
 
     /// Like [`envelope`](Self::envelope), with another clock than the store's.

@@ -4,6 +4,8 @@
 //! Between gateways, oversized metadata is wrapped into the payload. A plain peer, which is a weida
 //! peer that is not a gateway, does not receive such a message.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
@@ -37,6 +39,7 @@ fn samples() -> [(String, Envelope); 4] {
     .map(|(topic, headers)| {
         let mut envelope = message(&topic, "21.5");
         envelope.headers = headers;
+        envelope.backdate_arrival(Duration::from_secs(3600));
         envelope.content_type = Some("text/plain".into());
         (topic, envelope)
     })
@@ -46,6 +49,7 @@ fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
     assert_eq!(received.topic.as_str(), topic);
     assert_eq!(received.payload, sent.payload);
     assert_eq!(received.content_type, sent.content_type);
+    assert_eq!(received.arrival_nanos(), sent.arrival_nanos());
     // The route has renamed the topic. Only a weida destination passes this header on.
     let mut headers = received.headers.clone();
     headers.retain(|name, _| name != "gateway.original-topic");

@@ -178,7 +178,7 @@ publish = ["*"]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loop_markers_are_trusted_only_from_peers_with_a_key() {
+async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key() {
     let anonymous = "[[acl]]\nprincipals = [\"anonymous\"]\nlistener = \"open\"\npublish = [\"*\"]\n\
         [[listener]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
         require_client_identity = false";
@@ -192,14 +192,16 @@ async fn loop_markers_are_trusted_only_from_peers_with_a_key() {
     let marked = |ids: Vec<&[u8]>| {
         let list = ExtensionValue::List(ids.into_iter().map(ExtensionItem::Bytes).collect());
         let meta = TransferMeta::default().with_topic("a");
+        let meta = meta.with_extension(82, &7_u64.into()).unwrap();
         meta.with_extension(65, &list).unwrap()
     };
     pusher
         .send_with(marked(vec![&[9; 8]]), b"theirs")
         .await
         .unwrap();
-    let via = sink.accept().await.via.clone();
-    assert_eq!(via.len(), 2);
+    let theirs = sink.accept().await;
+    let via = theirs.via.clone();
+    assert_eq!((via.len(), theirs.arrival_nanos()), (2, 7));
     let own_marker = via.as_slice()[1].0;
     pusher
         .send_with(marked(vec![&own_marker]), b"echo")
@@ -229,7 +231,11 @@ async fn loop_markers_are_trusted_only_from_peers_with_a_key() {
         .send_with(marked(vec![&own_marker]), b"forged")
         .await
         .unwrap();
-    assert_eq!(sink.accept().await.payload, "forged");
+    let forged = sink.accept().await;
+    assert_eq!(
+        (&forged.payload[..], forged.arrival),
+        (&b"forged"[..], None)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,10 +1,12 @@
 //! The message that travels along a route.
 
+mod arrival;
 mod original;
 mod session_row;
 
 use std::borrow::Cow;
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +26,8 @@ use crate::message::topic::Topic;
 
 /// The prefix of the entries of [`Envelope::expression_state`]. Senders cannot set such a header.
 const EXPRESSION_STATE: &str = "weida-expression:";
+/// The entry for [`Envelope::arrival`]. No expression starts with `@`.
+const ARRIVAL: &str = "weida-expression:@arrival";
 
 /// A message and its metadata. Cloning does not copy the payload.
 #[derive(Debug, Clone)]
@@ -70,8 +74,10 @@ pub struct Envelope {
     pub accepts_several_replies: bool,
     /// An ID that stays the same across retries, so that a destination can detect duplicates.
     pub id: MessageId,
-    /// When the gateway received the message.
+    /// When the gateway received the message, or began to replay it.
     pub received_at: Instant,
+    /// The pinned value of [`arrival_nanos`](Self::arrival_nanos).
+    pub arrival: Option<NonZeroU64>,
 }
 
 impl Envelope {
@@ -99,6 +105,7 @@ impl Envelope {
             accepts_several_replies: false,
             id: MessageId::next(),
             received_at,
+            arrival: None,
         }
     }
 
@@ -125,15 +132,18 @@ impl Envelope {
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
     }
 
-    /// Returns whether the route has changed the message, and `name_values`, as entries that a
-    /// store appends to the headers. The store must write [`Original::parts`] by itself.
-    pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
+    /// Returns whether the route has changed the message, `arrival` and `name_values`, as entries
+    /// that a store appends to the headers. The store must write [`Original::parts`] by itself.
+    pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
         let is_changed = self.original != Original::Unchanged;
-        let mark = is_changed.then_some((EXPRESSION_STATE.into(), ""));
+        let mark = is_changed.then_some((EXPRESSION_STATE.into(), "".into()));
+        let arrival = self
+            .arrival
+            .map(|nanos| (ARRIVAL.into(), nanos.to_string().into()));
         let values = self.name_values.iter();
         let values =
-            values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value));
-        mark.into_iter().chain(values)
+            values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value.into()));
+        mark.into_iter().chain(arrival).chain(values)
     }
 
     /// Returns whether a stored header is an entry of [`expression_state`](Self::expression_state).
@@ -152,6 +162,7 @@ impl Envelope {
         for (name, value) in stored {
             match name.strip_prefix(EXPRESSION_STATE) {
                 Some("") => self.original = Original::Unavailable,
+                Some(_) if name == ARRIVAL => self.arrival = value.parse().ok(),
                 // The values were within the limit when they were stored.
                 Some(text) => self.name_values.push(text, value).unwrap_or_default(),
                 None => {}

@@ -139,6 +139,12 @@ impl StoreClock {
         self.start + Duration::from_millis(after)
     }
 
+    /// Returns how long before the start of the clock a timestamp is, or `None` if it is later.
+    #[must_use]
+    pub fn before_start(&self, millis: u64) -> Option<Duration> {
+        self.millis.checked_sub(millis).map(Duration::from_millis)
+    }
+
     /// Converts a timestamp to milliseconds since the Unix epoch, for display.
     #[must_use]
     pub fn unix_millis(&self, millis: u64) -> u64 {

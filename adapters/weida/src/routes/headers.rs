@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 use std::hash::{BuildHasher as _, RandomState};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ const WRAPPED: u64 = 72;
 pub(crate) const ACCEPTED_REPLIES: u64 = 80;
 pub(crate) const REPLY_LIST: u64 = 81;
 const RESYNC_QUERY: u64 = 73;
+const ARRIVAL: u64 = 82;
 
 const WRAPPED_VERSION: u64 = 1;
 const MAX_LABEL_BYTES: usize = 128;
@@ -69,6 +71,11 @@ impl EncodedMetadata {
             let items = vec![ExtensionItem::Uint(id), ExtensionItem::Uint(number)];
             insert(&mut self.meta.extensions, SEQUENCE, items);
         }
+    }
+
+    /// Adds the time at which the first gateway received the message.
+    pub(crate) fn set_arrival(&mut self, envelope: &Envelope) {
+        insert(&mut self.meta.extensions, ARRIVAL, envelope.arrival_nanos());
     }
 
     /// Sets the topic, content type and headers. If any of them does not fit the frame header, all
@@ -169,6 +176,7 @@ impl Codec for EnvelopeCodec {
             let key = envelope.ordering_key.as_deref();
             let key = key.unwrap_or_else(|| envelope.topic.as_str().as_bytes());
             encoded.set_ordering(hasher.hash_one(key), None);
+            encoded.set_arrival(envelope);
         } else if encoded.meta.needs_capability {
             return None;
         }
@@ -402,7 +410,7 @@ pub(crate) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
         envelope.expires_at = now.checked_add(Duration::from_millis(millis));
     }
     // A peer with an authenticated key was configured or authorized by the operator. An
-    // anonymous one is an ordinary client, whose loop marks are not trusted.
+    // anonymous one is an ordinary client, whose loop marks and times are not trusted.
     if meta.peer.is_some()
         && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
     {
@@ -410,6 +418,10 @@ pub(crate) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
             ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
             ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
         }));
+    }
+    if meta.peer.is_some() {
+        let nanos = meta.extension(ARRIVAL).and_then(|value| value.as_uint());
+        envelope.arrival = nanos.and_then(NonZeroU64::new);
     }
 
     if let Some(ExtensionValue::List(items)) = meta.extension(HEADERS) {

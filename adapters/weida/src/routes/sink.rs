@@ -136,6 +136,7 @@ fn publish(
     let envelope = &delivery.envelope;
     let mut encoded = encoder.encode(envelope)?;
     encoded.set_ordering(delivery.key, None);
+    encoded.set_arrival(envelope);
     let EncodedMetadata { meta, prefix } = encoded;
     let topic = meta.topic.as_deref().unwrap_or_default();
     let payload = match &prefix {

@@ -219,3 +219,31 @@ async fn delivered_message_is_transformed_once_when_it_is_replayed() {
     assert_eq!(route.handle.replay_since(SECOND * 30).await, 1);
     assert_eq!(route.receive(Outcome::Receipt).await, ["t 2"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn arrival_time_survives_the_spool_a_restart_and_a_replay() {
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::restart(&disk, SPILL).await;
+    let (derived, mut pinned) = (message("1"), message("2"));
+    pinned.arrival = 1_767_225_600_123_000_456.try_into().ok();
+    let expected = derived.arrival_nanos();
+    route.source.push(Some(0), derived);
+    route.source.push(Some(1), pinned);
+    assert_eq!(route.unacknowledged().await, 0);
+    // The store's clock starts an hour later after the restart.
+    let tracked = open_persistence(&disk).await;
+    let _: Result<(), _> = timeout(SECOND * 3600, tracked.track_clock()).await;
+    drop(route);
+
+    let mut route = TestRoute::restart(&disk, SPILL).await;
+    assert_eq!(route.receive(REJECTED).await, ["t 1", "t 2"]);
+    drop(route);
+    let mut route = TestRoute::restart(&disk, "transform = 'received_at.unixNanos()'").await;
+    let replayed = route.replay_all().await;
+    let time: u64 = replayed[0][2..].parse().unwrap();
+    assert!(
+        time.abs_diff(expected) < 60_000_000_000,
+        "{time} {expected}"
+    );
+    assert_eq!(replayed[1], "t 1767225600123000456");
+}

@@ -10,7 +10,7 @@ use super::{NameError, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
 
 /// A placeholder is an expression if it contains one of these variables.
-const EXPRESSION_VARIABLES: [&str; 7] = [
+const EXPRESSION_VARIABLES: [&str; 8] = [
     "json",
     "cbor",
     "payload",
@@ -18,6 +18,7 @@ const EXPRESSION_VARIABLES: [&str; 7] = [
     "headers",
     "content_type",
     "principal",
+    "received_at",
 ];
 
 /// A parsed name template in the destination's syntax.

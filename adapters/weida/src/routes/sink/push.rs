@@ -277,6 +277,7 @@ impl PushState {
                     number: key.next_number,
                 };
                 encoded.set_ordering(delivery.key, level.map(|_| sequence));
+                encoded.set_arrival(&delivery.envelope);
                 key.next_number += 1;
                 key.has_streamed_body = is_streamed;
             }

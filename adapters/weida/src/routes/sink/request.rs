@@ -77,6 +77,7 @@ impl RequestSink {
                                 if delivery.envelope.ordering_key.is_some() {
                                     encoded.set_ordering(delivery.key, None);
                                 }
+                                encoded.set_arrival(&delivery.envelope);
                                 exchanges.push(context.run(delivery, encoded));
                             }
                             Err(failure) => failure.complete(&self.sink, delivery.id, &self.url),
