@@ -14,13 +14,13 @@ use weida_bridge::report;
 use crate::expiry::not_after;
 use crate::pin::Pin;
 use crate::tls::{certified_key, parse_pem};
-use crate::{BrokerUrl, UrlError, UrlSyntax};
+use crate::{BrokerUrl, Proxy, UrlError, UrlSyntax};
 
 const DAY_SECONDS: u64 = 86_400;
 /// A certificate that expires sooner than this causes a warning.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * DAY_SECONDS);
 
-/// Checks the URLs and the `tls` table of a broker, and returns the valid URLs.
+/// Checks the URLs, the `tls` table and the proxy of a broker, and returns the valid URLs.
 ///
 /// `has_password` is whether the login sends a password or token. `section` is the broker's table.
 pub fn broker(
@@ -43,13 +43,37 @@ pub fn broker(
         }
         client_tls(tls, &section.section("tls"), out);
     }
-    let exposed = urls.iter().find(|url| !url.tls && !url.is_loopback());
+    let is_proxy_remote = proxy(config, section, out).is_some_and(|url| !url.is_loopback());
+    let exposed = (urls.iter()).find(|url| !url.tls && (is_proxy_remote || !url.is_loopback()));
     if let Some(url) = exposed.filter(|_| has_password && !config.allow_plaintext_password) {
         report!(out, error "E023" at section.value("url"),
             "the password would be sent to {} in clear text", url.host;
             help: "start the URL with {secure}://, or add `allow_plaintext_password = true`");
     }
     urls
+}
+
+/// Checks `proxy` and `proxy_password`, and returns the address of a valid proxy.
+fn proxy(config: &BrokerConfig, section: &Section, out: &mut Diagnostics) -> Option<BrokerUrl> {
+    let Some(text) = &config.proxy else {
+        section.reject(&["proxy_password"], "a broker without `proxy`", out);
+        return None;
+    };
+    let key = section.key("proxy").without_excerpt();
+    let proxy = Proxy::parse(text).inspect_err(|error| {
+        report!(out, error "E044" at &key, "invalid `proxy`: {error}";
+            help: "write http://HOST:PORT or http://USER@HOST:PORT");
+    });
+    let proxy = proxy.ok()?;
+    if proxy.password.is_some() {
+        report!(out, error "E012" at key, "`proxy` contains a password";
+            help: "write http://USER@HOST:PORT, and set `proxy_password_env` or \
+                   `proxy_password_file`");
+    } else if proxy.user.is_none() && config.proxy_password.is_some() {
+        report!(out, error "E009" at key, "a proxy password is set, but `proxy` has no user";
+            help: "write http://USER@HOST:PORT");
+    }
+    Some(proxy.url)
 }
 
 /// Checks the `url` key of `section`, and returns the valid URLs.

@@ -1,7 +1,7 @@
 //! The HTTP client of the gateway and its adapters.
 //!
 //! ```text
-//! HttpClient -> tower layers -> hyper-util's pool -> connector (TCP, TLS, Unix socket)
+//! HttpClient -> tower layers -> hyper-util's pool -> connector (TCP, proxy, TLS, Unix socket)
 //! ```
 //!
 //! The client follows no redirects. Only [`HttpClient::send_repeatable`] can send a request twice.
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::header::{HeaderValue, USER_AGENT};
+use hyper::header::{HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::http::Extensions;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, Uri};
@@ -40,9 +40,9 @@ use weida_bridge::metrics::Counter;
 
 pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body};
 use self::connector::HttpConnector;
-pub use self::connector::{HttpEndpoint, HttpStream, HttpTls};
+pub use self::connector::{HttpEndpoint, HttpProxy, HttpStream, HttpTls};
 use self::demand::{CountedStream, Demand};
-use crate::{Disconnect, DisconnectKind, UrlSyntax};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlSyntax};
 
 /// The syntax of a server's origin: an `http://` or `https://` URL without a path.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -64,11 +64,27 @@ const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The largest HTTP/1.1 response head.
 const MAX_HEAD_BYTES: usize = 128 << 10;
 
+/// Splits an `http://` or `https://` URL into its origin, and its path with the query.
+///
+/// # Errors
+///
+/// Returns the first problem with `url`.
+pub fn parse_url(url: &str) -> Result<(BrokerUrl, PathAndQuery), UrlError> {
+    let start = url.find("://").map_or(0, |index| index + 3);
+    let end = url[start..].find('/').map_or(url.len(), |end| start + end);
+    let target = if end == url.len() { "/" } else { &url[end..] };
+    let server = URLS.parse(&url[..end])?;
+    HeaderValue::from_str(&server.host).or(Err(UrlError::Host))?;
+    Ok((server, target.parse().or(Err(UrlError::Trailing))?))
+}
+
 /// The settings of an [`HttpClient`].
 #[derive(Debug, SmartDefault)]
 pub struct HttpOptions {
     /// The TLS settings for an `https` URL.
     pub tls: HttpTls,
+    /// The forward proxy for a URL.
+    pub proxy: HttpProxy,
     /// Whether to use HTTP/2 without negotiation, as gRPC does, instead of HTTP/1.1.
     pub http2: bool,
     /// Whether to write `Content-Type` instead of `content-type`, which some servers require.
@@ -144,6 +160,18 @@ impl HttpClient {
     /// Fails if the server cannot be reached, or if the TLS handshake fails.
     pub async fn check_reachable(&self) -> Result<(), Disconnect> {
         self.pool.connector.connect().await.map(drop)
+    }
+
+    /// Returns whether a proxy receives the requests, so that a response may be the proxy's own.
+    #[must_use]
+    pub fn is_forwarded(&self) -> bool {
+        self.pool.connector.forwarding_proxy().is_some()
+    }
+
+    /// Returns the `Proxy-Authorization` that requests carry, which a response may repeat.
+    #[must_use]
+    pub fn proxy_authorization(&self) -> Option<HeaderValue> {
+        self.pool.connector.proxy_authorization()
     }
 
     /// Makes later requests use new connections, which resolve the host name and read the TLS files
@@ -255,6 +283,9 @@ impl HttpClient {
         parts.path_and_query = Some(target.unwrap_or_else(|| PathAndQuery::from_static("/")));
         *request.uri_mut() = Uri::from_parts(parts).expect("the URI has all three parts");
         request.headers_mut().entry(USER_AGENT).or_insert(AGENT);
+        if let Some(login) = self.proxy_authorization() {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, login);
+        }
         request
     }
 }
@@ -283,7 +314,8 @@ impl Pool {
                     let resets = connector.resets();
                     let stream = connector.connect().await?;
                     options.connections.inc();
-                    Ok(CountedStream::new(stream, counted, resets))
+                    let is_forwarded = connector.forwarding_proxy().is_some();
+                    Ok(CountedStream::new(stream, counted, resets, is_forwarded))
                 }
             });
         // The pool retries a request only if no byte of it was written.
@@ -332,7 +364,8 @@ fn retire(connection: &CaptureConnection) {
 
 impl Connection for CountedStream {
     fn connected(&self) -> Connected {
-        Connected::new().extra(Arc::new(Usage {
+        let connected = Connected::new().proxy(self.is_forwarded);
+        connected.extra(Arc::new(Usage {
             opened: Instant::now(),
             has_served: AtomicBool::new(false),
             resets: self.resets,

@@ -3,9 +3,10 @@
 //! | Task | Start with |
 //! | --- | --- |
 //! | Parse a broker URL | [`UrlSyntax`] |
-//! | Open a TCP, TLS or WebSocket stream | [`dial`], [`connect_tcp`], [`start_tls`] |
+//! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
+//! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
 //! | Accept TLS connections | [`ServerTls`] |
 //! | Read and write WebSocket frames as a byte stream | [`WebSocket`] |
 //! | Identify a TLS client | [`TlsClient`], [`ClientCertificate`] |
@@ -17,26 +18,31 @@ mod dial;
 mod disconnect;
 mod expiry;
 pub mod http;
+pub mod oauth;
 mod pin;
 mod pool;
+mod proxy;
 mod reconnect;
 mod retry_delay;
 mod server;
 mod stream;
+mod tcp;
 pub mod tls;
 mod url;
 mod websocket;
 
 pub use certificate::ClientCertificate;
-#[cfg(feature = "test-util")]
-pub use dial::set_host;
-pub use dial::{configure_socket, connect_tcp, dial, extend_backlog, start_tls, with_timeout};
+pub use dial::{dial, dial_broker, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use pin::InvalidPin;
 pub use pool::ServerPool;
+pub use proxy::Proxy;
 pub use reconnect::{Connector, OpenConnection, keep_connected};
 pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
 pub use stream::Stream;
+#[cfg(feature = "test-util")]
+pub use tcp::set_host;
+pub use tcp::{configure_socket, connect_tcp, extend_backlog};
 pub use tls::{TlsError, certificate_expiry};
 pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget};
 pub use websocket::WebSocket;

@@ -136,8 +136,9 @@ impl UrlSyntax {
         if !path.is_empty() && !self.has_path {
             return Err(UrlError::Trailing);
         }
+        let segment = percent_decode(path).filter(|text| !path.contains('/') && text.len() <= 255);
         Ok(BrokerUrl {
-            path: percent_decode(path).ok_or(UrlError::Path)?,
+            path: segment.ok_or(UrlError::Path)?.into(),
             ..self.parse_authority(authority, tls)?
         })
     }
@@ -256,12 +257,11 @@ fn reject_extras(text: &str) -> Result<(), UrlError> {
     }
 }
 
-fn percent_decode(text: &str) -> Option<Box<str>> {
+pub(crate) fn percent_decode(text: &str) -> Option<String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
         decoded.push(match byte {
-            b'/' => return None,
             b'%' => {
                 let mut digit = || char::from(bytes.next()?).to_digit(16);
                 u8::try_from(digit()? << 4 | digit()?).ok()?
@@ -269,6 +269,5 @@ fn percent_decode(text: &str) -> Option<Box<str>> {
             byte => byte,
         });
     }
-    let decoded = String::from_utf8(decoded).ok()?;
-    (decoded.len() <= 255).then(|| decoded.into())
+    String::from_utf8(decoded).ok()
 }

@@ -5,8 +5,9 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, Request, StatusCode};
 use weida_bridge::config::{ClientTlsConfig, FilePath};
+pub(crate) use weida_net::http::parse_url;
 use weida_net::http::{
-    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, read_body,
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, read_body,
 };
 use weida_net::{BrokerUrl, UrlError};
 
@@ -22,16 +23,6 @@ pub(crate) enum RequestError {
     Body(#[from] BodyError),
     #[error("the token contains characters that a header does not allow")]
     Token,
-}
-
-/// Splits an `http://` or `https://` URL into its origin, and its path with the query.
-pub(crate) fn parse_url(url: &str) -> Result<(BrokerUrl, PathAndQuery), UrlError> {
-    let start = url.find("://").map_or(0, |index| index + 3);
-    let end = url[start..].find('/').map_or(url.len(), |end| start + end);
-    let target = if end == url.len() { "/" } else { &url[end..] };
-    let server = URLS.parse(&url[..end])?;
-    HeaderValue::from_str(&server.host).or(Err(UrlError::Host))?;
-    Ok((server, target.parse().or(Err(UrlError::Trailing))?))
 }
 
 /// A URL that responds with JSON.

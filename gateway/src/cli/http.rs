@@ -12,7 +12,7 @@ use hyper::{Request, Response, Uri};
 use tokio::time::{Instant, timeout, timeout_at};
 use weida_bridge::config::ClientTlsConfig;
 use weida_net::http::{
-    self, HttpClient, HttpEndpoint, HttpOptions, HttpTls, ResponseBody, URLS, full_body,
+    self, HttpClient, HttpEndpoint, HttpOptions, HttpProxy, HttpTls, ResponseBody, URLS, full_body,
 };
 
 /// The time limit of a request that only reads.
@@ -65,7 +65,11 @@ pub(super) enum AdminEndpoint {
 
 impl AdminEndpoint {
     fn client(&self) -> Result<HttpClient, BoxError> {
-        let mut options = HttpOptions::default();
+        let mut options = HttpOptions {
+            // The address is usually this machine's own, and a proxy must not see the admin token.
+            proxy: HttpProxy::Direct,
+            ..HttpOptions::default()
+        };
         let endpoint = match self {
             Self::Socket(path) => HttpEndpoint::Unix(path.clone()),
             Self::Url(url, files) => {

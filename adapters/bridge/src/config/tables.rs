@@ -30,6 +30,11 @@ pub struct BrokerConfig {
     /// Allows sending the password to another machine without TLS.
     #[serde(default)]
     pub allow_plaintext_password: bool,
+    /// An HTTP proxy to connect through, as `"http://HOST:PORT"` or `"http://USER@HOST:PORT"`. For
+    /// an HTTP server, the default comes from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+    pub proxy: Option<String>,
+    /// The password of the user in `proxy`.
+    pub proxy_password: Option<Secret>,
     /// How long one attempt to connect may take, including TLS. The default is 10 s.
     pub connect_timeout: Option<Time<1, HOUR>>,
     /// The delays between attempts to connect.

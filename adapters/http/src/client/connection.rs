@@ -86,6 +86,7 @@ impl Client {
     pub(crate) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
         let options = HttpOptions {
             tls: HttpTls::Broker(server.tls.clone().unwrap_or_default()),
+            proxy: weida_net::http::HttpProxy::Environment,
             http2: false,
             title_case_headers: true,
             connect_timeout: server.connect_timeout,

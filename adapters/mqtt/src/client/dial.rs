@@ -28,8 +28,9 @@ impl Dial for Tcp {
     type Stream = weida_net::Stream;
 
     async fn dial(&self, broker: &Broker, url: &BrokerUrl) -> Result<Self::Stream, Disconnect> {
-        let (tls, timeout) = (broker.common.tls.as_ref(), broker.common.connect_timeout);
+        let timeout = broker.common.connect_timeout;
         let timeout = timeout.map_or(CONNECT_TIMEOUT, |time| time.get());
-        weida_net::with_timeout(timeout, weida_net::dial(url, tls, &[b"mqtt"])).await
+        let dial = weida_net::dial_broker(url, &broker.common, &[b"mqtt"]);
+        weida_net::with_timeout(timeout, dial).await
     }
 }

@@ -83,6 +83,11 @@ impl BrokerOptions {
     pub(crate) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
         let sends_secret = common.password.is_some() || self.token.is_some();
         check::broker(&URLS, common, sends_secret, section, out);
+        if common.proxy.is_some() {
+            report!(out, error "E045" at section.key("proxy").without_excerpt(),
+                "the NATS client library cannot connect through a proxy";
+                help: "remove `proxy`, and allow direct connections to the server");
+        }
         check_login(section, out);
         if let Some(path) = &self.creds_file
             && files::read(path, section.value("creds_file"), out).is_some()

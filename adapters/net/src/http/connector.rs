@@ -6,18 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hyper::Uri;
+use hyper::header::HeaderValue;
 use rustls_pki_types::ServerName;
 use smart_default::SmartDefault;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{ClientTlsConfig, files};
+use weida_bridge::config::{BrokerConfig, ClientTlsConfig, files};
 
 use super::HttpOptions;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, connect_tcp, tls, with_timeout};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, connect_tcp, tls, with_timeout};
 
 /// A byte stream to an HTTP server.
 pub trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {}
@@ -66,8 +67,34 @@ pub enum HttpTls {
     Broker(ClientTlsConfig),
 }
 
+/// The way in which a client selects its forward proxy.
+#[derive(Debug, Clone, Default)]
+pub enum HttpProxy {
+    /// By `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. This machine is always reached directly.
+    #[default]
+    Environment,
+    /// This proxy, for any server.
+    Fixed(Proxy),
+    /// No proxy.
+    Direct,
+}
+
+impl HttpProxy {
+    /// Returns the broker's `proxy`, or else that of the environment.
+    ///
+    /// # Errors
+    ///
+    /// See [`Proxy::of_broker`].
+    pub fn of_broker(config: &BrokerConfig) -> Result<Self, Disconnect> {
+        Ok(Proxy::of_broker(config)?.map_or(Self::Environment, Self::Fixed))
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct HttpConnector {
+    proxy: Result<Option<Proxy>, Disconnect>,
+    /// The login for the [forwarding proxy](Self::forwarding_proxy), as of the last connection.
+    proxy_authorization: parking_lot::Mutex<Option<HeaderValue>>,
     endpoint: Arc<HttpEndpoint>,
     options: Arc<HttpOptions>,
     /// The TLS settings, and the revision of their files. All connections share them, and can
@@ -78,11 +105,44 @@ pub(super) struct HttpConnector {
 
 impl HttpConnector {
     pub(super) fn new(endpoint: &Arc<HttpEndpoint>, options: &Arc<HttpOptions>) -> Self {
-        Self {
+        let proxy = match (&**endpoint, &options.proxy) {
+            (HttpEndpoint::Url(url), HttpProxy::Environment) => {
+                Proxy::from_variables(url, |name| std::env::var(name).ok())
+            }
+            (HttpEndpoint::Url(_), HttpProxy::Fixed(proxy)) => Ok(Some(proxy.clone())),
+            _ => Ok(None),
+        };
+        let connector = Self {
+            proxy,
+            proxy_authorization: parking_lot::Mutex::default(),
             endpoint: Arc::clone(endpoint),
             options: Arc::clone(options),
             tls: Mutex::default(),
             resets: AtomicU64::new(0),
+        };
+        connector.read_proxy_login();
+        connector
+    }
+
+    /// Returns the proxy if it receives the requests themselves. Plain HTTP/1.1 is not tunnelled,
+    /// because most proxies allow `CONNECT` only to port 443.
+    pub(super) fn forwarding_proxy(&self) -> Option<&Proxy> {
+        let is_plain = matches!(&*self.endpoint, HttpEndpoint::Url(url) if !url.tls);
+        let proxy = self.proxy.as_ref().ok()?.as_ref();
+        proxy.filter(|_| is_plain && !self.options.http2)
+    }
+
+    pub(super) fn proxy_authorization(&self) -> Option<HeaderValue> {
+        self.forwarding_proxy()?;
+        self.proxy_authorization.lock().clone()
+    }
+
+    fn read_proxy_login(&self) {
+        if let Some(credentials) = self.forwarding_proxy().and_then(Proxy::credentials)
+            && let Ok(mut value) = HeaderValue::try_from(format!("Basic {}", credentials.expose()))
+        {
+            value.set_sensitive(true);
+            *self.proxy_authorization.lock() = Some(value);
         }
     }
 
@@ -114,7 +174,7 @@ impl HttpConnector {
 
     async fn dial(&self, url: &BrokerUrl) -> Result<Box<dyn HttpStream>, Disconnect> {
         if !url.tls {
-            return Ok(Box::new(connect_tcp(&url.host, url.port).await?));
+            return Ok(Box::new(self.open_socket(url).await?));
         }
         let (tls, name) = self.load_tls(&url.host).await.map_err(|error| {
             let reason = "failed to load the TLS files for this broker";
@@ -122,10 +182,21 @@ impl HttpConnector {
                 .with_detail(error)
                 .broken()
         })?;
-        let socket = connect_tcp(&url.host, url.port).await?;
+        let socket = self.open_socket(url).await?;
         match tls.connect(name, socket).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(Disconnect::from_tls_error(&error)),
+        }
+    }
+
+    async fn open_socket(&self, url: &BrokerUrl) -> Result<TcpStream, Disconnect> {
+        if let Some(proxy) = self.forwarding_proxy() {
+            self.read_proxy_login();
+            return proxy.connect().await;
+        }
+        match self.proxy.as_ref().map_err(Clone::clone)? {
+            Some(proxy) => proxy.tunnel(url).await,
+            None => connect_tcp(&url.host, url.port).await,
         }
     }
 

@@ -81,16 +81,24 @@ pub(super) struct CountedStream {
     _counted: Counted,
     /// The number of the client's resets before the stream was opened.
     pub(super) resets: u64,
+    /// Whether the stream leads to a proxy, which needs the whole URL of each request.
+    pub(super) is_forwarded: bool,
     /// Dropped when the stream is closed.
     pub(super) is_open: Arc<()>,
 }
 
 impl CountedStream {
-    pub(super) fn new(stream: Box<dyn HttpStream>, counted: Counted, resets: u64) -> Self {
+    pub(super) fn new(
+        stream: Box<dyn HttpStream>,
+        counted: Counted,
+        resets: u64,
+        is_forwarded: bool,
+    ) -> Self {
         Self {
             stream: stream.into(),
             _counted: counted,
             resets,
+            is_forwarded,
             is_open: Arc::default(),
         }
     }

@@ -20,7 +20,7 @@ use lapin::{ConnectionProperties, ErrorKind};
 use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_bridge::config::{Count, Secret};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
 
 use super::connection::{ClientError, Connection, map_error};
 use super::frame_sanitizer::SanitizedStream;
@@ -50,7 +50,7 @@ pub(crate) async fn open(
             user_name: broker.user_name().into(),
             password: broker.password().unwrap_or_else(|| Secret::new(GUEST)),
         };
-        let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
+        let stream = dial_broker(url, &broker.common, &[b"amqp"]).await?;
         handshake(broker, url, purpose, login, stream).await
     };
     with_timeout(broker.connect_timeout(), Box::pin(opened)).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial_broker, with_timeout};
 use zeroize::Zeroizing;
 
 use super::link::{LinkMismatch, LinkRequest};
@@ -149,7 +149,7 @@ impl BrokerConnection {
     ) -> Result<Self, Disconnect> {
         let opened = async {
             let login = client_login(broker, url);
-            let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
+            let stream = dial_broker(url, &broker.common, &[b"amqp"]).await?;
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
                 container_id: broker.container_id().into(),

@@ -112,6 +112,7 @@ impl TableChecker<'_> {
         let subject = "a ZeroMQ broker";
         self.reject(&["zmq.connect", "zmq.allow_insecure"], subject);
         self.reject(&["curve.allowed_keys_file"], subject);
+        self.reject(&["proxy", "proxy_password"], subject);
         if options.pattern.socket_type() != SocketType::Dealer {
             self.reject(
                 &["zmq.routing_id", "zmq.probe_router"],
