@@ -67,7 +67,7 @@ pub use adapter::{Adapter, Component, ComponentContext};
 pub use config::backoff::{Backoff, Reconnect};
 pub use engine::route::{
     AckOn, DeliveryClass, HeaderNames, LossDescription, NameEvaluator, NameRejected, Pattern,
-    RetainPolicy, Route, TopicMapping,
+    ResponseEvaluator, ResponseStatus, RetainPolicy, Route, TopicMapping,
 };
 pub use engine::{
     Ack, AckAction, AckTag, Completer, ConnectionState, Counters, Delivery, DeliveryId, Engine,

@@ -1,5 +1,6 @@
 //! The parts of HTTP's syntax that hyper leaves to its users.
 
+pub(crate) mod compression;
 pub(crate) mod percent;
 
 /// Returns whether the lower-case `name` describes the connection or the framing of a body.

@@ -17,6 +17,7 @@ mod tests;
 
 pub use self::adapter::{HttpBroker, HttpListener, ListenerHandle, adapters};
 pub use self::config::broker::{
-    BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
+    BatchConfig, BatchFormat, BrokerOptions, Compression, HttpOptions, Method, SecretHeader,
+    SinkConfig,
 };
 pub use self::config::listener::{SignatureConfig, SourceConfig};

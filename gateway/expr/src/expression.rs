@@ -35,6 +35,10 @@ impl Expression {
     /// Fails if `text` is not CEL, uses an unknown variable or function, or has a cost that grows
     /// faster than the size of the message.
     pub fn compile(text: &str) -> Result<Self, CompileError> {
+        Self::compile_with(text, &crate::VARIABLES)
+    }
+
+    pub(crate) fn compile_with(text: &str, variables: &[&str]) -> Result<Self, CompileError> {
         let error = |problem| CompileError {
             span: 0..text.len(),
             problem,
@@ -45,7 +49,7 @@ impl Expression {
         let compiled = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES);
             thread
-                .spawn_scoped(scope, || compile(text))
+                .spawn_scoped(scope, || compile(text, variables))
                 .ok()?
                 .join()
                 .ok()
@@ -73,7 +77,7 @@ impl fmt::Debug for Expression {
     }
 }
 
-fn compile(text: &str) -> Result<Compiled, CompileError> {
+fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let parser = ENV
         .parser()
         .max_recursion_depth(MAX_EXPRESSION_DEPTH as u16);
@@ -81,7 +85,7 @@ fn compile(text: &str) -> Result<Compiled, CompileError> {
     let (mut tree, source) = parsed.map_err(|found| syntax_error(text, found.errors.first()))?;
     let mut reads = Projection::default();
     collect_reads(&mut tree, &mut reads);
-    let patterns = Rewriter::run(&mut tree, &source)?;
+    let patterns = Rewriter::run(&mut tree, &source, variables)?;
     Ok(Compiled {
         text: text.into(),
         tree,

@@ -15,6 +15,7 @@
 //! | `scope` | provides the variables of one message |
 //! | `output` | encodes results |
 //! | `pipeline` | evaluates a route's expressions in order, and changes the message |
+//! | `response` | reads the outcomes of messages from an HTTP response |
 
 mod document;
 mod error;
@@ -24,6 +25,7 @@ mod functions;
 pub mod fuzzing;
 mod output;
 mod pipeline;
+mod response;
 mod rewrite;
 mod scope;
 #[cfg(test)]
@@ -33,6 +35,7 @@ mod time;
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
+pub use response::OutcomeExpression;
 
 /// The variables that an expression can read.
 const VARIABLES: [&str; 9] = [

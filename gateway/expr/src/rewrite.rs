@@ -12,7 +12,7 @@ use cel::common::ast::{
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, VARIABLES};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS};
 
 /// The variable in which the macros of CEL collect their result.
 const ACCUMULATOR: &str = "@result";
@@ -68,6 +68,7 @@ impl Summary {
 
 pub(crate) struct Rewriter<'a> {
     source: &'a SourceInfo,
+    variables: &'a [&'a str],
     /// The variables of the enclosing loops.
     locals: Vec<(String, Origin)>,
     /// The element of the innermost enclosing loop whose length depends on the message.
@@ -80,9 +81,11 @@ impl<'a> Rewriter<'a> {
     pub(crate) fn run(
         tree: &mut IdedExpr,
         source: &'a SourceInfo,
+        variables: &'a [&'a str],
     ) -> Result<Vec<Pattern>, CompileError> {
         let mut rewriter = Self {
             source,
+            variables,
             locals: Vec::new(),
             message_loop: None,
             patterns: Vec::new(),
@@ -151,7 +154,7 @@ impl<'a> Rewriter<'a> {
     fn origin_of(&self, id: u64, name: &str) -> Result<Origin, CompileError> {
         match self.locals.iter().rfind(|(local, _)| local == name) {
             Some((_, origin)) => Ok(*origin),
-            None if VARIABLES.contains(&name) => Ok(Origin::Message),
+            None if self.variables.contains(&name) => Ok(Origin::Message),
             // An expression cannot spell a name that starts with `@`.
             None if TYPES.contains(&name) || name.starts_with('@') => Ok(Origin::Constant),
             None => Err(self.error(id, CompileProblem::UnknownVariable(name.to_owned()))),
@@ -165,7 +168,7 @@ impl<'a> Rewriter<'a> {
         depth: usize,
     ) -> Result<Summary, CompileError> {
         let mut names = [&node.iter_var, &node.accu_var].into_iter();
-        if let Some(name) = names.find(|name| VARIABLES.contains(&name.as_str())) {
+        if let Some(name) = names.find(|name| self.variables.contains(&name.as_str())) {
             return Err(self.error(id, CompileProblem::HiddenVariable(name.clone())));
         }
         let range = self.visit(&mut node.iter_range, depth + 1)?;

@@ -264,6 +264,9 @@ pub struct SinkCaps {
     pub template_key: &'static str,
     /// The name that the sink sends to, if that is not the topic. `{subject}` stands for the topic.
     pub node_template: Option<String>,
+    /// The expression that reads outcomes from a response: the key `outcome` of the `to` table, or
+    /// its default.
+    pub outcome_expression: Option<String>,
     /// Whether all messages go to one destination, regardless of their topic.
     pub fixed_destination: bool,
     /// The destination names that messages must not be mapped to.
@@ -342,6 +345,7 @@ impl SinkCaps {
             template: None,
             template_key: "topic",
             node_template: None,
+            outcome_expression: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,
             reliable: Support::Yes,

@@ -44,6 +44,9 @@ pub struct Route {
     pub topic: Template,
     /// Computes the expressions in `topic`, if it has any, for a message that lacks their values.
     pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
+    /// Reads the outcomes of messages from the destination's response, if the sink has an
+    /// [expression](crate::adapter::SinkCaps::outcome_expression) for that.
+    pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
     /// The tenant that owns the route.
     pub tenant: Option<Arc<str>>,
     /// How MQTT topics map to the names of the other protocol.
@@ -81,6 +84,30 @@ impl PartialEq for dyn NameEvaluator {
 
 impl Eq for dyn NameEvaluator {}
 
+/// Evaluates a route's `to.outcome` for the response to a request.
+pub trait ResponseEvaluator: Send + Sync + fmt::Debug {
+    /// Returns one result for the whole request, or one for each of its `messages`.
+    fn evaluate(&self, status: u16, body: &[u8], messages: usize) -> Vec<ResponseStatus>;
+}
+
+/// The HTTP status code that stands for an outcome, and the server's explanation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResponseStatus {
+    /// A code from 200 to 599.
+    pub code: u16,
+    /// The explanation, which may be empty. It is not redacted or escaped.
+    pub error: String,
+}
+
+/// All evaluators compare equal, because the sink's capabilities determine its evaluator.
+impl PartialEq for dyn ResponseEvaluator {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn ResponseEvaluator {}
+
 /// How MQTT topics map to the names of another protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -115,6 +142,7 @@ impl Route {
             filters: vec!["#".to_owned()],
             topic,
             name_evaluator: None,
+            response_evaluator: None,
             tenant: None,
             topic_mapping: TopicMapping::Reversible,
             add_client_headers: false,

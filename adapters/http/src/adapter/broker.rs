@@ -74,10 +74,14 @@ impl Adapter for HttpBroker {
         out: &mut Diagnostics,
     ) -> SinkCaps {
         sink.check(cx.section, out);
+        if cx.scope.is_request && !sink.reply {
+            cx.section.reject(&["outcome"], "a route of requests", out);
+        }
         let template = sink.path_and_query().map_or("/", |(path, _)| path);
         SinkCaps {
             template: Some(template.to_owned()),
             template_key: "path",
+            outcome_expression: sink.outcome(&cx.instances[0].common),
             fixed_destination: !template.contains('{'),
             keeps_order: sink.ordered,
             confirms: Level::Accepted,
@@ -154,15 +158,22 @@ impl Adapter for HttpBroker {
 }
 
 /// Sends `OPTIONS` to each URL until one responds. Servers differ in whether they implement the
-/// method, so only a rejected login counts as an error.
+/// method, so only a rejected login and the failure of a proxy count as errors.
 async fn probe(broker: &Instance<HttpBroker>) -> Result<String, ComponentError> {
     let server = Arc::new(Server::new(&broker.common, &broker.options)?);
     let mut failure = ComponentError::new(NOT_CONNECTED);
     for url in &server.urls {
         let client = Client::new(Arc::clone(&server), url, Arc::default());
         match client.probe().await {
+            Ok(status)
+                if client.http.is_forwarded()
+                    && matches!(status.as_u16(), 401 | 407 | 500 | 502..=504) =>
+            {
+                failure = ComponentError::new(format!("the proxy answered {status} for {url}"))
+                    .with_help("check the logins, and that the proxy can reach the server");
+            }
             Ok(status @ StatusCode::UNAUTHORIZED) => {
-                let help = "check `token`, or `username` and `password`";
+                let help = "check `token`, `oauth`, or `username` and `password`";
                 return Err(ComponentError::new(format!("{url} answered {status}")).with_help(help));
             }
             Ok(_) => return Ok(format!("{url} answers HTTP requests")),

@@ -4,19 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_ENCODING, PROXY_AUTHORIZATION};
 use http::response::Parts;
-use http::{Method, Request, StatusCode};
+use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use weida_bridge::metrics::{Counter, MetricsScope};
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, full_body, read_body,
 };
+use weida_net::oauth::{Token, TokenSource};
 use weida_net::{BrokerUrl, Disconnect};
 
 use super::response::describe;
 use super::secrets::RequestSecrets;
-use crate::config::broker::Server;
+use crate::codec::compression::gzip;
+use crate::config::broker::{Compression, Server};
 use crate::metrics;
 
 /// The counters of one broker.
@@ -51,6 +54,8 @@ impl ClientMetrics {
 pub(crate) struct BodyLimit {
     pub(crate) bytes: usize,
     pub(crate) time: Duration,
+    /// Whether the body may be displayed although the status is a success.
+    pub(crate) may_be_quoted: bool,
 }
 
 impl BodyLimit {
@@ -58,6 +63,7 @@ impl BodyLimit {
     pub(crate) const IGNORED: Self = Self {
         bytes: 64 << 10,
         time: Duration::from_millis(500),
+        may_be_quoted: false,
     };
 }
 
@@ -68,7 +74,7 @@ pub(crate) struct Response {
     pub(crate) body: Vec<u8>,
     /// Whether the body is complete, or `None` if reading it timed out.
     pub(crate) body_result: Option<Result<(), BodyError>>,
-    /// The secrets of the request, unless it was successful.
+    /// The secrets of the request, unless it was successful and is not quoted.
     pub(crate) secrets: RequestSecrets,
 }
 
@@ -86,7 +92,7 @@ impl Client {
     pub(crate) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
         let options = HttpOptions {
             tls: HttpTls::Broker(server.tls.clone().unwrap_or_default()),
-            proxy: weida_net::http::HttpProxy::Environment,
+            proxy: server.proxy.clone(),
             http2: false,
             title_case_headers: true,
             connect_timeout: server.connect_timeout,
@@ -102,16 +108,62 @@ impl Client {
         }
     }
 
-    /// Sends a request and reads its response.
+    /// Sends a request and reads its response. If the server rejects the OAuth token, sends the
+    /// request once more with a new one.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. The request may have arrived.
     pub(crate) async fn send(
         &self,
-        request: Request<Bytes>,
+        mut request: Request<Bytes>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
-        let (target, fields) = (request.uri().clone(), self.server.fields());
+        if self.server.compression == Compression::Gzip
+            && !request.body().is_empty()
+            && !request.headers().contains_key(CONTENT_ENCODING)
+            && let Ok(body) = gzip(request.body().clone()).await
+        {
+            *request.body_mut() = body;
+            (request.headers_mut()).insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        match &self.server.tokens {
+            None => self.send_once(request, None, limit).await,
+            Some(tokens) => Box::pin(self.send_with_token(request, tokens, limit)).await,
+        }
+    }
+
+    async fn send_with_token(
+        &self,
+        request: Request<Bytes>,
+        tokens: &TokenSource,
+        limit: BodyLimit,
+    ) -> Result<Response, HttpError> {
+        let token = tokens.token().await.map_err(HttpError::Connect)?;
+        let response = self.send_once(request.clone(), Some(&token), limit).await?;
+        if response.head.status != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        tokens.reject(&token);
+        let renewed = tokens.token().await.map_err(HttpError::Connect)?;
+        match renewed.secret == token.secret {
+            true => Ok(response),
+            false => self.send_once(request, Some(&renewed), limit).await,
+        }
+    }
+
+    async fn send_once(
+        &self,
+        mut request: Request<Bytes>,
+        token: Option<&Token>,
+        limit: BodyLimit,
+    ) -> Result<Response, HttpError> {
+        let (target, mut fields) = (request.uri().clone(), self.server.fields());
+        let bearer = token.map(|token| format!("Bearer {}", token.secret.expose()));
+        if let Some(Ok(mut bearer)) = bearer.map(HeaderValue::try_from) {
+            bearer.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, bearer.clone());
+            Arc::make_mut(&mut fields).insert(AUTHORIZATION, bearer);
+        }
         let response = self.http.send(request.map(full_body)).await;
         let response = response.inspect_err(|error| match error {
             HttpError::Connect(_) => {}
@@ -126,9 +178,12 @@ impl Client {
         let mut body = Vec::new();
         let read = timeout(limit.time, read_body(incoming, limit.bytes, &mut body));
         let body_result = read.await.ok().map(|result| result.map(drop));
-        let secrets = match head.status.is_success() {
+        let secrets = match head.status.is_success() && !limit.may_be_quoted {
             true => RequestSecrets::default(),
             false => {
+                if let Some(login) = self.http.proxy_authorization() {
+                    Arc::make_mut(&mut fields).insert(PROXY_AUTHORIZATION, login);
+                }
                 let query = target.query().unwrap_or(&self.server.query);
                 RequestSecrets::new(&self.server.path, query, &fields)
             }

@@ -20,7 +20,8 @@ use weida_bridge::config::{
     Section, Size, Time, is_secret,
 };
 use weida_bridge::report;
-use weida_net::http::URLS;
+use weida_net::http::{HttpProxy, URLS};
+use weida_net::oauth::{OAuthConfig, TokenSource};
 use weida_net::{BrokerUrl, check};
 
 use crate::codec::is_framing;
@@ -28,12 +29,23 @@ use crate::codec::is_framing;
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
 
+/// The default `outcome` of the batch format `elasticsearch`. The ID of a document is its
+/// idempotency key, so a conflict means that an earlier attempt has stored it.
+const BULK_ITEM_OUTCOME: &str = r#"[response.items[index].create].map(result, {
+    "status": result.status == 409 ? 200 : result.status,
+    "error": result.?error.?reason.orValue("")})[0]"#;
+/// The default `outcome` for other requests to `_bulk`: that of the first action that has failed.
+const BULK_OUTCOME: &str = r#"!body.matches('"errors" *: *true') ? {"status": 200} : response.items
+    .map(entry, entry.map(action, entry[action])[0]).filter(result, has(result.error))[0]"#;
+
 /// The keys that an HTTP server has in addition to those of all brokers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BrokerOptions {
     /// A token for the login.
     pub token: Option<Secret>,
+    /// A login with OAuth 2 client credentials, instead of `token`.
+    pub oauth: Option<OAuthConfig>,
     /// Settings of the HTTP requests.
     pub http: HttpOptions,
 }
@@ -46,12 +58,25 @@ pub struct HttpOptions {
     pub headers: BTreeMap<String, String>,
     /// Headers with a secret value, such as `{ X-Api-Key = { secret_env = "API_KEY" } }`.
     pub secret_headers: BTreeMap<String, SecretHeader>,
+    /// How the bodies of requests are compressed.
+    pub compression: Compression,
     /// How long the server may take to respond. The request is then sent again.
     #[default(Time::new(30 * SECOND))]
     pub request_timeout: Time<100, HOUR>,
     /// The most connections, and therefore concurrent requests, of each route.
     #[default(Count::new(32))]
     pub max_connections: Count<1, 1024>,
+}
+
+/// How the bodies of requests are compressed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Compression {
+    /// Not at all.
+    #[default]
+    None,
+    /// With gzip, unless the message has a `content-encoding` header.
+    Gzip,
 }
 
 /// The value of a secret header.
@@ -79,6 +104,10 @@ pub struct SinkConfig {
     /// The message header that identifies a message of a topic, such as `"message-id"`. The
     /// idempotency key is derived from it. The default is an ID that the gateway assigns.
     pub id_header: Option<String>,
+    /// An expression that reads the outcome of each message from the response, such as
+    /// `"response.ok"` or `"response.results[index].status"`. By default, the status code decides,
+    /// and for Elasticsearch's `_bulk` the status of each item.
+    pub outcome: Option<String>,
     /// Makes the route carry requests, and returns the server's response as the reply.
     pub reply: bool,
 }
@@ -123,6 +152,9 @@ pub enum BatchFormat {
     JsonArray,
     /// One payload per line. Each payload must be JSON or a single line.
     Lines,
+    /// A bulk request of Elasticsearch or OpenSearch that creates a document from each payload,
+    /// which must be JSON. `ordered` is then `false` by default.
+    Elasticsearch,
 }
 
 /// Splits a URL into its origin, and its path with the query.
@@ -148,7 +180,7 @@ impl BrokerOptions {
             url: Vec::from_iter(origins.into_iter().map(str::to_owned)).into(),
             ..common.clone()
         };
-        let has_login = common.password.is_some() || self.token.is_some();
+        let has_login = common.password.is_some() || self.token.is_some() || self.oauth.is_some();
         let has_secret = has_login || !self.http.secret_headers.is_empty();
         check::broker(&URLS, &without_paths, has_secret, section, out);
         let url = section.key("url").without_excerpt();
@@ -159,9 +191,13 @@ impl BrokerOptions {
             report!(out, error "E044" at url, "the addresses in `url` have different paths";
                 help: "give them the same path and query");
         }
-        if section.has("token") && section.has("username") {
-            report!(out, error "E012" at section.key("token").without_excerpt(),
-                "the broker has two logins, `username` and `token`";
+        if let Some(oauth) = &self.oauth {
+            oauth.check(common, &section.section("oauth"), out);
+        }
+        let logins = ["username", "token", "oauth"].into_iter();
+        if let [first, second, ..] = Vec::from_iter(logins.filter(|key| section.has(key)))[..] {
+            report!(out, error "E012" at section.key(second).without_excerpt(),
+                "the broker has two logins, `{first}` and `{second}`";
                 help: "keep the login that the server expects, and remove the keys of the other");
         } else if section.has("password") && !section.has("username") {
             report!(out, error "E009" at section.location(), "a password is set without `username`";
@@ -243,11 +279,31 @@ impl SinkConfig {
         Some(query.map_or((path, ""), |at| (&path[..at], &path[at + 1..])))
     }
 
-    /// Validates the keys. `section` is the `to` table.
-    pub(crate) fn check(&self, section: &Section, out: &mut Diagnostics) {
+    fn is_elasticsearch(&self) -> bool {
+        (self.batch).is_some_and(|batch| batch.format == BatchFormat::Elasticsearch)
+    }
+
+    /// Returns `outcome` or its default. Elasticsearch answers 200 even if it has stored nothing.
+    pub(crate) fn outcome(&self, broker: &BrokerConfig) -> Option<String> {
+        let resource = broker.url.first().map_or("", |url| split_url(url).1);
+        let base = resource.split('?').next().unwrap_or_default();
+        let path = self.path_and_query().map_or(base, |(path, _)| path);
+        let default = match self.is_elasticsearch() {
+            true => Some(BULK_ITEM_OUTCOME),
+            false => path.ends_with("/_bulk").then_some(BULK_OUTCOME),
+        };
+        self.outcome.as_deref().or(default).map(str::to_owned)
+    }
+
+    /// Validates the keys, and applies the defaults that depend on others. `section` is the `to`
+    /// table.
+    pub(crate) fn check(&mut self, section: &Section, out: &mut Diagnostics) {
         if self.reply {
-            section.reject(&["batch", "ordered"], "a route with `reply`", out);
+            let keys = ["batch", "ordered", "outcome"];
+            section.reject(&keys, "a route with `reply`", out);
         }
+        // To restore the order after a refusal, the route would create later documents again.
+        self.ordered &= section.has("ordered") || !self.is_elasticsearch();
         let Some((path, query)) = self.path_and_query() else {
             return;
         };
@@ -275,6 +331,9 @@ pub(crate) struct Server {
     /// The fields of every request, and when their secrets were read.
     fields: Mutex<(Arc<HeaderMap>, Instant)>,
     pub(crate) tls: Option<ClientTlsConfig>,
+    pub(crate) proxy: HttpProxy,
+    pub(crate) tokens: Option<TokenSource>,
+    pub(crate) compression: Compression,
     pub(crate) connect_timeout: Duration,
     pub(crate) request_timeout: Duration,
     pub(crate) max_connections: usize,
@@ -289,7 +348,11 @@ impl Server {
         let resource = common.url.first().map_or("", |url| split_url(url).1);
         let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
         let connect_timeout = common.connect_timeout.map(Time::get);
+        let tokens = (options.oauth.as_ref()).map(|oauth| TokenSource::new(oauth, common));
         Ok(Self {
+            proxy: HttpProxy::of_broker(common)?,
+            tokens: tokens.transpose()?,
+            compression: options.http.compression,
             urls: urls.collect::<Result<_, _>>()?,
             path: if path.is_empty() { "/" } else { path }.to_owned(),
             query: query.to_owned(),

@@ -1,15 +1,15 @@
 //! Turns a request into a message.
 //!
 //! The checks run in this order: login, method, topic, ACL, route, size, signature. The body is read
-//! late, so only a client that may publish can make the listener buffer one.
+//! late, so only a client that may publish can make the listener buffer one. It is decompressed last.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::ORIGIN;
+use http::header::{ACCEPT_ENCODING, ORIGIN};
 use http::request::Parts;
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
@@ -24,6 +24,7 @@ use super::connection::{Connection, IDLE_TIMEOUT};
 use super::login::Session;
 use super::memory::BodyReservation;
 use super::server::{FREE_BODY_BYTES, Settings};
+use crate::codec::compression::{Coding, Decoder, ENCODED_BODY_FIELDS, UnsupportedCoding};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
 use crate::routes::source::response::{self, Response};
 use crate::routes::source::{RouteSource, publish};
@@ -53,6 +54,10 @@ enum RequestError {
     Headers(#[from] HeadersError),
     #[error(transparent)]
     Body(#[from] BodyError),
+    #[error(transparent)]
+    Coding(#[from] UnsupportedCoding),
+    #[error("cannot decompress the body: {0}")]
+    Corrupt(std::io::Error),
     #[error("the body did not arrive in time")]
     TooSlow,
     #[error("the gateway has no memory for this message now; send it again")]
@@ -74,7 +79,10 @@ impl RequestError {
                 Cause::HeadersTooLarge,
             ),
             Self::Body(BodyError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, Cause::TooLarge),
-            Self::Body(BodyError::Incomplete(_)) => (StatusCode::BAD_REQUEST, Cause::Malformed),
+            Self::Coding(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, Cause::Unsupported),
+            Self::Body(BodyError::Incomplete(_)) | Self::Corrupt(_) => {
+                (StatusCode::BAD_REQUEST, Cause::Malformed)
+            }
             Self::TooSlow => (StatusCode::REQUEST_TIMEOUT, Cause::Limit),
             Self::NoMemory => (StatusCode::SERVICE_UNAVAILABLE, Cause::Limit),
         }
@@ -146,14 +154,22 @@ impl Connection {
         if verifiers().any(|verifier| verifier.signature(&head.headers).is_none()) {
             return Err(RequestError::Signature);
         }
-        let (payload, _memory) = self.read_body(settings, session, body).await?;
+        let coding = Coding::of(&head.headers)?;
+        let (mut payload, mut memory) = self.read_body(settings, session, body).await?;
         if !verifiers().all(|verifier| verifier.verify(&head.headers, &payload)) {
             return Err(RequestError::Signature);
+        }
+        if let Some(coding) = coding.filter(|_| !payload.is_empty()) {
+            let limit = settings.max_body_bytes();
+            payload = (self.decompress(coding, payload, limit, session, &mut memory)).await?;
         }
         let mut envelope = Envelope::new(Topic::new(&TOPICS, name), payload, Instant::now());
         envelope.session = Some(Arc::clone(&session.client.reference));
         envelope.content_type = headers::content_type(&head.headers);
         envelope.headers = headers::read(&head.headers)?;
+        if coding.is_some() {
+            (envelope.headers).retain(|name, _| !ENCODED_BODY_FIELDS.contains(&name));
+        }
         envelope.trace = trace(&head.headers);
         if envelope.trace.is_some() {
             envelope
@@ -215,17 +231,55 @@ impl Connection {
             }
             let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
             if size > FREE_BODY_BYTES {
-                let memory = memory.get_or_insert_with(|| {
-                    let principal = session.client.reference.principal.clone();
-                    let principal = principal.unwrap_or_else(Principal::anonymous);
-                    listener.body_memory.reserve(principal, self.address.ip())
-                });
-                let grown = memory.grow(chunk.len(), Instant::now());
-                grown.ok_or(RequestError::NoMemory)?;
+                self.reserve(chunk.len(), session, &mut memory)?;
             }
             payload.extend_from_slice(&chunk);
             deadline = (deadline + TIME_PER_BYTE * bytes).min(Instant::now() + IDLE_TIMEOUT);
         }
+    }
+
+    /// Decompresses a body to at most `limit` bytes. `memory` grows to the larger of its two sizes.
+    async fn decompress<'a>(
+        &'a self,
+        coding: Coding,
+        body: Bytes,
+        limit: usize,
+        session: &Session,
+        memory: &mut Option<BodyReservation<'a>>,
+    ) -> Result<Bytes, RequestError> {
+        let counted = body.len().max(FREE_BODY_BYTES);
+        let (mut payload, mut next) = (Vec::new(), Some(Decoder::new(coding, body)));
+        while let Some(decoder) = next {
+            let chunk;
+            (chunk, next) = decoder.next().await.map_err(RequestError::Corrupt)?;
+            let size = payload.len() + chunk.len();
+            if size > limit {
+                return Err(BodyError::TooLarge(limit).into());
+            }
+            if size > counted {
+                self.reserve(chunk.len().min(size - counted), session, memory)?;
+            }
+            payload.extend_from_slice(&chunk);
+        }
+        if let Some(memory) = memory {
+            memory.complete().ok_or(RequestError::NoMemory)?;
+        }
+        Ok(payload.into_boxed_slice().into())
+    }
+
+    /// Adds `bytes` to a body's share of the listener's memory.
+    fn reserve<'a>(
+        &'a self,
+        bytes: usize,
+        session: &Session,
+        memory: &mut Option<BodyReservation<'a>>,
+    ) -> Result<(), RequestError> {
+        let memory = memory.get_or_insert_with(|| {
+            let principal = session.client.reference.principal.clone();
+            let principal = principal.unwrap_or_else(Principal::anonymous);
+            (self.listener.body_memory).reserve(principal, self.address.ip())
+        });
+        (memory.grow(bytes, Instant::now())).ok_or(RequestError::NoMemory)
     }
 
     fn reject_request(&self, session: &Session, head: &Parts, error: &RequestError) -> Response {
@@ -238,7 +292,12 @@ impl Connection {
             response: Some(status.to_string()),
             ..Rejection::new(&self.listener.name, RefusedOp::Publish, cause.as_str())
         });
+        let mut response = response::text(status, error);
+        if matches!(error, RequestError::Coding(_)) {
+            let codings = HeaderValue::from_static("gzip, deflate");
+            response.headers_mut().insert(ACCEPT_ENCODING, codings);
+        }
         // The body may be unread.
-        response::closing(response::text(status, error))
+        response::closing(response)
     }
 }

@@ -1,5 +1,6 @@
 //! The task of a route: takes its messages and keeps up to `max_connections` requests in flight.
 
+mod influxdb;
 mod outbox;
 pub(crate) mod request;
 mod sender;
@@ -65,6 +66,9 @@ impl Connector for RouteConnector {
         let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics));
         // A connection without a request would occupy a worker of a simple server.
         client.http.check_reachable().await?;
+        if let Some(tokens) = &self.server.tokens {
+            tokens.token().await?;
+        }
         Ok(client)
     }
 

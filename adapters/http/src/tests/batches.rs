@@ -1,9 +1,10 @@
 use std::time::Duration;
 
 use weida_bridge::DropCause;
+use weida_testkit::eventually;
 
 use super::server::{Webhook, message};
-use super::skip;
+use super::{TIMEOUT, skip};
 
 #[tokio::test]
 async fn batch_is_sent_when_it_is_full_or_due() {
@@ -114,4 +115,49 @@ async fn throttled_batch_is_not_split() {
     hook.send_all([message("a", "1"), message("b", "2")]).await;
     hook.expect("[1,2]").await.respond("403\r\nretry-after: 60");
     hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn each_message_of_a_batch_gets_the_outcome_that_the_response_gives_it() {
+    let broker = "url = 'http://ADDRESS'\ntoken = 'Token1'";
+    let mut hook = Webhook::with_broker(broker, "batch = {}\noutcome = ''").await;
+    hook.send_all(["1", "2", "3"].map(|number| message(number, number)))
+        .await;
+    let request = hook.expect("[1,2,3]").await;
+    request.respond_with(200, "201\n400 bad\n429 slow down, Token1");
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("2".into(), DropCause::RefusedByDestination)]
+    );
+    assert!(eventually(|| hook.status().contains("slow down, ***"), TIMEOUT).await);
+    skip(Duration::from_secs(1)).await;
+    hook.expect("[3]").await.respond_with(200, "201");
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn batch_is_split_if_its_outcome_or_its_status_is_a_rejection() {
+    let mut hook = Webhook::start("batch = {}\noutcome = ''").await;
+    hook.send("t", &["1", "2", "3", "4"]).await;
+    hook.expect("[1,2,3,4]")
+        .await
+        .respond_with(413, "413\n413\n413\n413");
+    hook.expect("[1,2]").await.respond_with(200, "400");
+    hook.expect("[1]").await.respond_with(200, "400");
+    hook.expect("[2]").await.respond_with(409, "200");
+    hook.expect("[3,4]").await.respond_with(200, "200");
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("1".into(), DropCause::RefusedByDestination)]
+    );
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn incomplete_response_is_not_a_success_if_the_outcome_is_in_its_body() {
+    let mut hook = Webhook::start("outcome = ''").await;
+    hook.send("t", &["1"]).await;
+    let cut = "HTTP/1.1 200 X\r\nx-hang-up: 1\r\ncontent-length: 9\r\n\r\n200";
+    hook.expect("1").await.write(cut);
+    hook.expect("1").await;
 }

@@ -383,3 +383,70 @@ fn mistakes_in_the_configuration_are_reported() {
         assert_eq!(!out.has_errors(), is_valid, "{path}");
     }
 }
+
+#[tokio::test]
+async fn body_is_compressed_unless_the_message_has_an_encoding() {
+    let mut hook =
+        Webhook::with_broker("url = 'http://ADDRESS'\nhttp.compression = 'gzip'", "").await;
+    let mut encoded = message("t", "encoded");
+    encoded.headers.push("content-encoding", "br").unwrap();
+    hook.send_all([message("t", "plain"), encoded]).await;
+    for (body, coding) in [("plain", "gzip"), ("encoded", "br")] {
+        let request = hook.expect(body).await;
+        assert_eq!(request.get("content-encoding"), Some(coding));
+        request.respond("200");
+    }
+}
+
+#[tokio::test]
+async fn revoked_oauth_token_is_replaced_without_failing_the_request() {
+    let broker = "url = 'http://ADDRESS'\n\
+        oauth = { token_url = 'http://ADDRESS/token', client_id = 'a', client_secret = 'b' }";
+    let mut hook = Webhook::with_broker(broker, "").await;
+    hook.send("t", &["1"]).await;
+    for (token, status) in [("Token1", 401), ("Token2", 503)] {
+        let request = hook.expect("grant_type=client_credentials").await;
+        request.respond_with(200, &format!(r#"{{"access_token": "{token}"}}"#));
+        let request = hook.expect("1").await;
+        assert_eq!(
+            request.get("authorization"),
+            Some(&*format!("Bearer {token}"))
+        );
+        assert!(!hook.status().contains("401"));
+        request.respond_with(status, &format!("not {token}"));
+    }
+    let _retry = hook.expect("1").await;
+    assert!(hook.status().contains("not ***"), "{}", hook.status());
+}
+
+#[test]
+fn oauth_is_checked_like_other_logins() {
+    let oauth = "oauth = { client_id = 'a', client_secret = 'b', token_url =";
+    for (keys, code) in [
+        (format!("url = 'http://a'\n{oauth} 'https://b' }}"), "E023"),
+        (format!("url = 'https://a'\n{oauth} 'http://b' }}"), "E023"),
+        (format!("url = 'https://a'\n{oauth} 'b' }}"), "E044"),
+        (
+            format!("url = 'https://a'\ntoken = 't'\n{oauth} 'https://b' }}"),
+            "two logins",
+        ),
+    ] {
+        let text = check::<HttpBroker>(&keys).1.to_text(false);
+        assert!(text.contains(code), "{keys}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn probe_fails_if_the_proxy_cannot_reach_the_server() {
+    let mut proxy = Webhook::start("").await;
+    let broker = format!(
+        "url = 'http://a.invalid'\nproxy = 'http://{}'",
+        proxy.address
+    );
+    let spec = component::<HttpBroker>(&broker);
+    for (status, is_ok) in [("501", true), ("503", false), ("407", false)] {
+        let respond = async { proxy.next().await.respond(status) };
+        let (results, ()) = tokio::join!(HttpBroker::probe(&spec), respond);
+        assert_eq!(results[0].result.is_ok(), is_ok, "{status}");
+    }
+}

@@ -3,6 +3,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flate2::Compression;
+use flate2::read::{DeflateEncoder, GzEncoder, ZlibEncoder};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -447,4 +449,68 @@ async fn reply_becomes_the_response() {
         ..Reply::default()
     }));
     assert_eq!(client.post("/ask", "").await, 504);
+}
+
+fn read_all(mut encoder: impl std::io::Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encoder.read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
+fn gzip(body: &[u8]) -> Vec<u8> {
+    read_all(GzEncoder::new(body, Compression::fast()))
+}
+
+async fn post_encoded(listener: &TestListener, coding: &str, body: &[u8]) -> u16 {
+    let (mut client, length) = (listener.connect().await, body.len());
+    let head = format!(
+        "POST /in/a HTTP/1.1\r\nhost: x\r\ncontent-encoding: {coding}\r\ncontent-md5: x\r\n\
+         content-length: {length}\r\n\r\n"
+    );
+    (client.0.write_all(&[head.as_bytes(), body].concat()).await).unwrap();
+    client.status().await
+}
+
+#[tokio::test]
+async fn compressed_body_arrives_decompressed() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let (body, level) = (b"21.5".repeat(32 << 10), Compression::fast());
+    for (coding, compressed) in [
+        ("gzip", gzip(&body)),
+        (
+            "identity, X-GZIP",
+            [gzip(&body[..7]), gzip(&body[7..])].concat(),
+        ),
+        ("deflate", read_all(ZlibEncoder::new(&*body, level))),
+        ("deflate", read_all(DeflateEncoder::new(&*body, level))),
+    ] {
+        assert_eq!(post_encoded(&listener, coding, &compressed).await, 202);
+        let message = listener.route.next().await;
+        assert!(
+            message.payload == body && message.headers.is_empty(),
+            "{coding}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn body_that_cannot_be_decompressed_within_the_limit_is_refused() {
+    let listener = TestListener::start(&format!("{ANONYMOUS}\nmax_message_bytes = '100KiB'")).await;
+    let (limit, small) = (vec![0; 100 << 10], gzip(b"21.5"));
+    let zlib = read_all(ZlibEncoder::new(&*limit, Compression::fast()));
+    for (coding, body, status) in [
+        ("gzip", &*gzip(&limit), 202),
+        ("gzip", &[gzip(&limit), gzip(b"1")].concat(), 413),
+        ("gzip", &small[..small.len() - 1], 400),
+        ("gzip", b"21.5", 400),
+        ("deflate", &zlib[..zlib.len() / 2], 400),
+        ("br", &small, 415),
+        ("gzip, gzip", &gzip(&small), 415),
+    ] {
+        assert_eq!(
+            post_encoded(&listener, coding, body).await,
+            status,
+            "{coding}"
+        );
+    }
 }

@@ -1,15 +1,20 @@
 //! A scripted HTTP server, and a route that sends to it.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use flate2::read::GzDecoder;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_bridge::engine::{DeadLetterTarget, RequestSettings, RouteSettings};
-use weida_bridge::{DropCause, Envelope, MemoryRouteTable, Outcome, SourceHandle, Topic};
+use weida_bridge::{
+    DropCause, Envelope, MemoryRouteTable, Outcome, ResponseEvaluator, ResponseStatus,
+    SourceHandle, Topic,
+};
 
 use super::{TIMEOUT, TOPICS, component, route_end, sink_caps, start};
 use crate::HttpBroker;
@@ -37,11 +42,12 @@ impl HttpMessage {
         let length = message
             .get("content-length")
             .map_or(0, |n| n.parse().unwrap());
-        stream
-            .take(length)
-            .read_to_string(&mut message.body)
-            .await
-            .ok()?;
+        let mut body = Vec::new();
+        stream.take(length).read_to_end(&mut body).await.ok()?;
+        message.body = match message.get("content-encoding") {
+            Some("gzip") => std::io::read_to_string(GzDecoder::new(&*body)).unwrap(),
+            _ => String::from_utf8(body).unwrap(),
+        };
         Some(message)
     }
 
@@ -73,6 +79,13 @@ impl Received {
         let (status, fields) = head.split_at(3);
         self.write(&format!(
             "HTTP/1.1 {status} X{fields}\r\ncontent-length: 0\r\n\r\n"
+        ));
+    }
+
+    pub(super) fn respond_with(self, status: u16, body: &str) {
+        let length = body.len();
+        self.write(&format!(
+            "HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}"
         ));
     }
 
@@ -110,6 +123,20 @@ pub(super) fn message(topic: &str, payload: &str) -> Envelope {
     )
 }
 
+/// Takes the place of `to.outcome`. Each line of a response has a status code and an error.
+#[derive(Debug)]
+struct StatusPerLine;
+
+impl ResponseEvaluator for StatusPerLine {
+    fn evaluate(&self, _: u16, body: &[u8], _: usize) -> Vec<ResponseStatus> {
+        let result = |line: &str| ResponseStatus {
+            code: line[..3].parse().unwrap(),
+            error: line[3..].trim().to_owned(),
+        };
+        str::from_utf8(body).unwrap().lines().map(result).collect()
+    }
+}
+
 /// The route `r` with the server that it sends to.
 pub(super) struct Webhook {
     pub(super) table: MemoryRouteTable,
@@ -130,6 +157,10 @@ impl Webhook {
         let mut spec = component::<HttpBroker>(&broker.replace("ADDRESS", &address.to_string()));
         let is_request = to.contains("reply");
         spec.sinks = vec![route_end("r", to, sink_caps(&spec, to).0, is_request)];
+        if to.contains("outcome") {
+            let route = &mut Arc::get_mut(&mut spec.sinks[0].spec).unwrap().route;
+            route.response_evaluator = Some(Arc::new(StatusPerLine));
+        }
         let table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,

@@ -280,6 +280,7 @@ impl<'a> RouteLoader<'a> {
                 filters: source.filters.clone(),
                 topic,
                 name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
+                response_evaluator: expressions::compile_outcome(&draft, out),
                 tenant,
                 topic_mapping: options.topic_mapping,
                 add_client_headers: options.add_client_headers,

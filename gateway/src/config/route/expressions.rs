@@ -1,10 +1,14 @@
 //! Compiles the expressions of a route.
 
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
-use weida_bridge::{HeaderNames, Template, report};
-use weida_expr::{Expression, Expressions, Pipeline};
+use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
+use weida_expr::{
+    CompileError, CompileProblem, Expression, Expressions, OutcomeExpression, Pipeline,
+};
 
 use super::guarantee::RouteDraft;
 
@@ -200,22 +204,49 @@ fn named_headers(expression: &str) -> impl Iterator<Item = &str> {
         })
 }
 
+/// Compiles the expression that reads outcomes from the destination's responses.
+pub(super) fn compile_outcome(
+    draft: &RouteDraft,
+    out: &mut Diagnostics,
+) -> Option<Arc<dyn ResponseEvaluator>> {
+    let text = draft.sink.outcome_expression.as_deref()?;
+    let error = match OutcomeExpression::compile(text) {
+        Ok(expression) => return Some(Arc::new(expression)),
+        Err(error) => error,
+    };
+    let help = match &error.problem {
+        CompileProblem::UnknownVariable(_) => format!(
+            "write `response.NAME` for a field of the JSON response; the variables are `{}`",
+            OutcomeExpression::VARIABLES.join("`, `")
+        ),
+        other => other.help(),
+    };
+    report_invalid(text, error, help, draft.to.section.value("outcome"), out);
+    None
+}
+
 fn compile(text: &str, location: Location, out: &mut Diagnostics) -> Option<Expression> {
     let error = match Expression::compile(text) {
         Ok(expression) => return Some(expression),
         Err(error) => error,
     };
+    let help = error.problem.help();
+    report_invalid(text, error, help, location, out);
+    None
+}
+
+fn report_invalid(
+    text: &str,
+    error: CompileError,
+    help: String,
+    location: Location,
+    out: &mut Diagnostics,
+) {
     let line = text[..error.span.start]
         .rsplit('\n')
         .next()
         .unwrap_or_default();
     let column = line.chars().count() + 1;
     let message = format!("invalid expression at column {column}: {error}");
-    out.error(
-        "E058",
-        location.narrowed(text, error.span),
-        message,
-        error.problem.help(),
-    );
-    None
+    out.error("E058", location.narrowed(text, error.span), message, help);
 }

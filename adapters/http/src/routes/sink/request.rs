@@ -12,6 +12,7 @@ use weida_bridge::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
 
+use super::influxdb::Precision;
 use crate::codec::percent;
 use crate::config::broker::{BatchFormat, Method, Server, SinkConfig};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
@@ -41,6 +42,8 @@ pub(crate) enum EncodeError {
     Headers(#[from] TooManyHeaders),
     #[error("the payload is not JSON, so it cannot be part of a JSON array")]
     NotJson,
+    #[error("the payload is not JSON, so it cannot be a document")]
+    NotDocument,
     #[error("the payload has several lines, so it cannot be part of a batch of lines")]
     SeveralLines,
 }
@@ -52,7 +55,7 @@ impl EncodeError {
             Self::DotSegment => DropCause::BadName,
             Self::TooLong => DropCause::NameTooLong,
             Self::Headers(_) => DropCause::HeadersTooLarge,
-            Self::NotJson | Self::SeveralLines => DropCause::BadPayload,
+            Self::NotJson | Self::NotDocument | Self::SeveralLines => DropCause::BadPayload,
         }
     }
 }
@@ -101,6 +104,8 @@ pub(crate) struct RequestEncoder {
     /// The target of all messages, if the path has no placeholder.
     fixed_target: Option<Uri>,
     format: Option<BatchFormat>,
+    /// Set if the target is a write endpoint of InfluxDB.
+    precision: Option<Precision>,
     id_header: Option<String>,
 }
 
@@ -123,6 +128,7 @@ impl RequestEncoder {
             server: Arc::clone(server),
             fixed_target: None,
             format: config.batch.map(|batch| batch.format),
+            precision: Precision::of(path.map_or(&server.path, |(path, _)| path), &query),
             id_header: config.id_header.clone(),
             query,
             route,
@@ -143,7 +149,10 @@ impl RequestEncoder {
             Some(BatchFormat::Lines) if payload.iter().any(is_line_break) && !is_json(payload) => {
                 return Err(EncodeError::SeveralLines);
             }
-            Some(BatchFormat::JsonArray | BatchFormat::Lines) | None => {}
+            Some(BatchFormat::Elasticsearch) if !is_json(payload) => {
+                return Err(EncodeError::NotDocument);
+            }
+            Some(_) | None => {}
         }
         match &self.fixed_target {
             Some(target) => Ok(target.clone()),
@@ -229,7 +238,12 @@ impl RequestEncoder {
                 fields.insert(name, headers::value(&value));
             }
         }
-        Ok(envelope.payload.clone())
+        let stamped = self.with_timestamp(envelope);
+        Ok(stamped.map_or_else(|| envelope.payload.clone(), Bytes::from))
+    }
+
+    fn with_timestamp(&self, envelope: &Envelope) -> Option<Vec<u8>> {
+        self.precision?.add_timestamp(&envelope.payload, envelope)
     }
 
     fn encode_batch(
@@ -242,14 +256,22 @@ impl RequestEncoder {
         for Delivery { envelope, .. } in messages {
             let is_first = keys.is_empty();
             keys.extend((!is_first).then_some(b','));
-            keys.extend(self.idempotency_key(envelope));
-            let payload = without_final_line_break(&envelope.payload);
+            let key = self.idempotency_key(envelope);
+            keys.extend(key);
+            if format == BatchFormat::Elasticsearch {
+                body.extend([br#"{"create":{"_id":""#.as_slice(), &key, b"\"}}\n"].concat());
+            }
+            let stamped = self
+                .with_timestamp(envelope)
+                .filter(|_| format == BatchFormat::Lines);
+            let payload =
+                without_final_line_break(stamped.as_ref().map_or(&envelope.payload, |line| line));
             match format {
                 BatchFormat::JsonArray => {
                     body.push(if is_first { b'[' } else { b',' });
                     body.extend_from_slice(payload);
                 }
-                BatchFormat::Lines => {
+                BatchFormat::Lines | BatchFormat::Elasticsearch => {
                     // Only JSON has line breaks here, and they are white space in it.
                     body.extend(payload.iter().filter(|byte| !is_line_break(byte)));
                     body.push(b'\n');
@@ -259,7 +281,7 @@ impl RequestEncoder {
         body.extend((format == BatchFormat::JsonArray).then_some(b']'));
         let content_type = match format {
             BatchFormat::JsonArray => "application/json",
-            BatchFormat::Lines => "application/x-ndjson",
+            BatchFormat::Lines | BatchFormat::Elasticsearch => "application/x-ndjson",
         };
         fields.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         fields.insert(IDEMPOTENCY_KEY, ascii(&hex(Sha256::new_with_prefix(&keys))));

@@ -4,12 +4,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use http::Uri;
+use http::{StatusCode, Uri};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::metrics::Gauge;
 use weida_bridge::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
+    ResponseStatus, Untrusted,
 };
 use weida_net::Disconnect;
 use weida_net::http::{BodyError, HttpError};
@@ -22,6 +23,17 @@ use crate::routes::headers;
 
 /// The most redirects that one request follows.
 const MAX_REDIRECTS: usize = 5;
+
+/// The largest response that `to.outcome` reads.
+const MAX_OUTCOME_BYTES: usize = 4 << 20;
+
+/// What a response says about the messages of its request.
+enum Answer {
+    /// All have this outcome.
+    All(Outcome),
+    /// For each message, why it was not delivered, or `None` if it was.
+    Each(Vec<Option<Box<Failure>>>),
+}
 
 /// The reason why a request did not deliver its messages.
 #[derive(Debug)]
@@ -50,6 +62,11 @@ impl Failure {
     /// Returns whether other messages would fail in the same way.
     const fn is_outage(&self) -> bool {
         matches!(self.outcome, Outcome::Unavailable | Outcome::Indeterminate)
+    }
+
+    /// Returns whether the message is rejected, so that the route does not send it again.
+    const fn is_final(&self) -> bool {
+        !self.is_outage() && !matches!(self.outcome, Outcome::Uncertain)
     }
 }
 
@@ -110,7 +127,24 @@ impl Sender {
                 }
             }
             match self.attempt(&target, &part).await {
-                Ok(outcome) => {
+                Ok(Answer::Each(failures)) => {
+                    for (message, failure) in part.iter().zip(failures) {
+                        match failure {
+                            None => self.completer.complete([(message.id, Outcome::Accepted)]),
+                            Some(failure) if failure.is_final() => {
+                                self.fail(std::slice::from_ref(message), &failure);
+                            }
+                            Some(mut failure) => {
+                                let reason = failure.reason.clone();
+                                failed.push((message.id, failure.outcome.clone(), reason));
+                                failed_keys.insert(message.key);
+                                failure.pause = failure.pause.max(last.and_then(|last| last.pause));
+                                last = Some(failure);
+                            }
+                        }
+                    }
+                }
+                Ok(Answer::All(outcome)) => {
                     let outcomes = std::iter::repeat_n(outcome, part.len());
                     self.completer
                         .complete(part.iter().map(|sent| sent.id).zip(outcomes));
@@ -160,47 +194,92 @@ impl Sender {
     }
 
     /// Sends one request, and returns the outcome of its messages.
-    async fn attempt(&self, target: &Uri, messages: &[Delivery]) -> Result<Outcome, Box<Failure>> {
+    async fn attempt(&self, target: &Uri, messages: &[Delivery]) -> Result<Answer, Box<Failure>> {
         let (route, first) = (&self.encoder.route, &messages[0]);
         if route.is_request {
             let limit = BodyLimit {
                 bytes: route.max_message_bytes,
                 time: self.client.server.request_timeout,
+                may_be_quoted: false,
             };
             let deadline = first
                 .deadline
                 .unwrap_or_else(|| Instant::now() + limit.time);
             if !self.completer.is_pending(first.id) {
-                return Ok(Outcome::Expired);
+                return Ok(Answer::All(Outcome::Expired));
             }
             let exchange = Box::pin(self.exchange(target, messages, limit));
             return match timeout_at(deadline, exchange).await {
-                Ok(response) => reply(response?),
+                Ok(response) => reply(response?).map(Answer::All),
                 Err(_) => Err(Failure::new(
                     Outcome::Indeterminate,
                     "the request timed out",
                 )),
             };
         }
-        let Response {
-            head,
-            body,
-            secrets,
-            ..
-        } = self.exchange(target, messages, BodyLimit::IGNORED).await?;
-        if head.status.is_success() {
-            return Ok(Outcome::Accepted);
+        let Some(evaluator) = &route.response_evaluator else {
+            let response = self.exchange(target, messages, BodyLimit::IGNORED).await?;
+            return match response.head.status.is_success() {
+                true => Ok(Answer::All(Outcome::Accepted)),
+                false => Err(self.refusal(target, &response, None)),
+            };
+        };
+        let limit = BodyLimit {
+            bytes: MAX_OUTCOME_BYTES,
+            time: self.client.server.request_timeout,
+            may_be_quoted: true,
+        };
+        let response = Box::pin(self.exchange(target, messages, limit)).await?;
+        let status = response.head.status;
+        if !matches!(response.body_result, Some(Ok(()))) {
+            return Err(match status.is_success() {
+                true => unread(&response),
+                false => self.refusal(target, &response, None),
+            });
         }
-        let reason = format!(
-            "the server answered the {} to {} with {}",
-            self.encoder.method,
-            self.encoder.display_path(target),
-            response::describe(head.status, &head.headers, &body, &secrets)
-        );
-        let pause = response::pause(head.status, &head.headers, SystemTime::now());
-        let mut failure = Failure::new(response::outcome(head.status, pause.is_some()), reason);
+        let results = evaluator.evaluate(status.as_u16(), &response.body, messages.len());
+        let is_unchanged =
+            |result: &ResponseStatus| result.code == status && result.error.is_empty();
+        if !status.is_success() && results.iter().all(is_unchanged) {
+            return Err(self.refusal(target, &response, None));
+        }
+        let failure = |result: &ResponseStatus| {
+            (result.code >= 300).then(|| self.refusal(target, &response, Some(result)))
+        };
+        match &results[..] {
+            [result] => failure(result).map_or(Ok(Answer::All(Outcome::Accepted)), Err),
+            results => Ok(Answer::Each(results.iter().map(failure).collect())),
+        }
+    }
+
+    /// Describes an unsuccessful response. `result` is what `to.outcome` has read from it.
+    fn refusal(
+        &self,
+        target: &Uri,
+        response: &Response,
+        result: Option<&ResponseStatus>,
+    ) -> Box<Failure> {
+        let (head, secrets) = (&response.head, &response.secrets);
+        let status = result.and_then(|result| StatusCode::from_u16(result.code).ok());
+        let status = status.unwrap_or(head.status);
+        let describe = || response::describe(head.status, &head.headers, &response.body, secrets);
+        let answer = match result {
+            None => describe(),
+            Some(result) if result.error.is_empty() => {
+                format!("{}, and the message's outcome is {status}", describe())
+            }
+            Some(result) => format!(
+                "{}, and the message's outcome is {status}: {:?}",
+                head.status,
+                Untrusted(&secrets.redact(&result.error))
+            ),
+        };
+        let (method, path) = (&self.encoder.method, self.encoder.display_path(target));
+        let reason = format!("the server answered the {method} to {path} with {answer}");
+        let pause = response::pause(status, &head.headers, SystemTime::now());
+        let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
         failure.pause = pause;
-        Err(failure)
+        failure
     }
 
     /// Sends one request and follows its redirects.
@@ -256,6 +335,19 @@ impl Sender {
         }
         failure
     }
+}
+
+/// Describes a successful response whose body `to.outcome` cannot read to its end.
+fn unread(response: &Response) -> Box<Failure> {
+    let mut failure = match &response.body_result {
+        Some(Err(error @ BodyError::TooLarge(_))) => {
+            let reason = format!("`to.outcome` cannot read the response: {error}");
+            return Failure::new(Outcome::Uncertain, reason);
+        }
+        _ => Failure::new(Outcome::Unavailable, "the server's response is incomplete"),
+    };
+    failure.may_have_arrived = true;
+    failure
 }
 
 /// Converts the response to a request. Every status is a reply, because the server may have
