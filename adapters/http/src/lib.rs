@@ -12,6 +12,7 @@ pub mod fuzzing;
 mod listener;
 pub mod metrics;
 mod routes;
+mod setup;
 #[cfg(test)]
 mod tests;
 

@@ -54,10 +54,12 @@ pub(super) struct Arguments {
     /// User name at the source. The password comes from the variable `WEIDA_FROM_PASSWORD`.
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
-    /// Broker to write to, in the same form as --from.
+    /// Broker to write to, in the same form as --from, or an `http://` or `https://` URL to post
+    /// each message to.
     #[arg(long, value_name = "URL")]
     to: String,
     /// Topic to publish to. `{topic}` stands for the message's own topic, which is the default.
+    /// For HTTP, a path to append to the URL, such as `/{topic}`.
     #[arg(long, value_name = "TEMPLATE")]
     to_topic: Option<String>,
     /// Queue to write to, or an address that starts with `/`. A missing queue is created if the
@@ -213,7 +215,11 @@ impl Arguments {
             Side::To => (&self.to, &self.to_user),
         };
         let (flag, variable) = (side.as_str(), side.password_variable());
-        let (url, login) = BrokerUrl::parse(text).map_err(|error| {
+        let parsed = match side {
+            Side::From => BrokerUrl::parse(text),
+            Side::To => BrokerUrl::parse_destination(text),
+        };
+        let (url, login) = parsed.map_err(|error| {
             terminal::usage(format!("--{flag} {}: {error}", without_login(text)))
         })?;
         if user.is_some() && login.user.is_some() {
@@ -311,7 +317,7 @@ impl Arguments {
         for broker in &draft.brokers {
             hash.update(format!(
                 "{}\n{}\n",
-                broker.url,
+                broker.url.written(),
                 broker.user.as_deref().unwrap_or_default()
             ));
         }

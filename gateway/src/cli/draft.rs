@@ -126,7 +126,7 @@ impl ConfigDraft {
     fn broker_table(&self, broker: &Broker) -> String {
         let mut lines = vec![
             toml_entry("name", &broker.name),
-            toml_entry("url", &broker.url),
+            toml_entry("url", broker.url.written()),
         ];
         lines.extend(broker.user.iter().map(|user| toml_entry("username", user)));
         lines.extend(broker.password.iter().map(|password| match password {

@@ -245,7 +245,17 @@ fn errors_name_the_flag_and_never_the_password() {
         (
             "--from http://u:s3cret@a --to nats://b",
             2,
-            "--from ...@a: invalid",
+            "--from ...@a: the gateway does not read from an HTTP server",
+        ),
+        (
+            "--from mqtt://a --topic a --to https://u:s3cret@b/in/a@b?k=1 --to-topic /{topic}",
+            0,
+            "url = \"https://b/in/a@b?k=1\"\nusername = \"u\"",
+        ),
+        (
+            "--from mqtt://a --topic a --to https://b/s3cret --to-queue q",
+            2,
+            "does not apply to the HTTP server at https://b/***",
         ),
         (
             "--from mqtt://a --topic a --to mqtt://b --to-queue q",

@@ -32,6 +32,15 @@ pub struct BrokerSetup {
     pub clients: &'static str,
 }
 
+impl BrokerSetup {
+    /// Returns whether routes cannot read from the broker. Its URL then names the destination, with
+    /// any path and query, and only `bridge --to` accepts it.
+    #[must_use]
+    pub const fn is_destination_only(&self) -> bool {
+        self.source.keys.is_empty()
+    }
+}
+
 /// A URL scheme on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UrlScheme {

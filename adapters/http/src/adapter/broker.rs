@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tracing::{Instrument, error_span, field};
+use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::status::NOT_CONNECTED;
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
@@ -37,6 +38,7 @@ impl Adapter for HttpBroker {
     const PROTOCOL: &'static str = "http";
     const TITLE: &'static str = "HTTP";
     const SCHEMES: &'static [&'static str] = &["http", "https"];
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

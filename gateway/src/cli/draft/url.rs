@@ -5,9 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use weida_bridge::adapter::AnyAdapter;
 use weida_bridge::adapter::setup::{BrokerSetup, UrlScheme};
+use weida_bridge::config::mask_urls;
 use zeroize::Zeroizing;
 
-/// A broker's URL without its login. It displays as written in a configuration.
+/// A broker's URL without its login. It displays without the parts that may be secret.
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct BrokerUrl {
     /// The value of the `protocol` key.
@@ -17,7 +18,7 @@ pub(in crate::cli) struct BrokerUrl {
     /// The host, without the brackets of an IPv6 address.
     pub(in crate::cli) host: String,
     pub(in crate::cli) port: u16,
-    /// Empty, or the path with its leading slash.
+    /// Empty, or the path with its leading slash, and the query of a destination.
     path: String,
 }
 
@@ -37,6 +38,8 @@ pub(in crate::cli) enum UrlError {
     NoPort(&'static str),
     #[error("the port must be a number from 1 to 65535")]
     Port,
+    #[error("the gateway does not read from an {0}; only `bridge --to` takes this URL")]
+    DestinationOnly(&'static str),
     #[error("the user name before `@` is empty")]
     EmptyUser,
     #[error("the URL of a {0} takes no login")]
@@ -48,7 +51,16 @@ pub(in crate::cli) enum UrlError {
 }
 
 impl BrokerUrl {
+    /// Parses the URL of a broker that routes can read from.
     pub(in crate::cli) fn parse(text: &str) -> Result<(Self, Login), UrlError> {
+        let (url, login) = Self::parse_destination(text)?;
+        match url.setup.is_destination_only() {
+            true => Err(UrlError::DestinationOnly(url.setup.product)),
+            false => Ok((url, login)),
+        }
+    }
+
+    pub(in crate::cli) fn parse_destination(text: &str) -> Result<(Self, Login), UrlError> {
         let (name, rest) = text.trim().split_once("://").ok_or(UrlError::Form)?;
         let find = |adapter: AnyAdapter| {
             let setup = adapter.setup?;
@@ -57,6 +69,11 @@ impl BrokerUrl {
         };
         let found = crate::registry::adapters().into_iter().find_map(find);
         let (protocol, setup, scheme) = found.ok_or(UrlError::Form)?;
+        // The path and query of a destination may contain `@`. Its adapter validates them.
+        let end = rest
+            .find(['/', '?'])
+            .filter(|_| setup.is_destination_only());
+        let (rest, resource) = rest.split_at(end.unwrap_or(rest.len()));
         let (login, rest) = match rest.rsplit_once('@') {
             Some(_) if !setup.has_login => return Err(UrlError::NoLogin(setup.product)),
             Some((login, rest)) => (Login::parse(login)?, rest),
@@ -83,11 +100,12 @@ impl BrokerUrl {
             scheme,
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
-            path: path.to_owned(),
+            path: [path, resource].concat(),
         };
         // Many clients write `tcp://` for any protocol.
         let adapters = crate::registry::adapters();
         let setups = adapters.iter().filter_map(|adapter| adapter.setup);
+        let setups = setups.filter(|setup| !setup.is_destination_only());
         let mut schemes = setups.flat_map(|setup| setup.schemes);
         match schemes.find(|other| other.port == Some(port) && other.name == other.written) {
             Some(&other) if scheme.port.is_none() => {
@@ -135,18 +153,23 @@ impl BrokerUrl {
         let resolved = std::net::ToSocketAddrs::to_socket_addrs(&(&*self.host, self.port));
         resolved.map(Iterator::collect).unwrap_or_default()
     }
+
+    /// Returns the URL as it is written in a configuration.
+    pub(in crate::cli) fn written(&self) -> String {
+        let mut text = match self.host.contains(':') {
+            true => format!("{}://[{}]", self.scheme.written, self.host),
+            false => format!("{}://{}", self.scheme.written, self.host),
+        };
+        if self.scheme.port != Some(self.port) {
+            text += &format!(":{}", self.port);
+        }
+        text + &self.path
+    }
 }
 
 impl fmt::Display for BrokerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "{}://[{}]", self.scheme.written, self.host)?,
-            false => write!(f, "{}://{}", self.scheme.written, self.host)?,
-        }
-        if self.scheme.port != Some(self.port) {
-            write!(f, ":{}", self.port)?;
-        }
-        f.write_str(&self.path)
+        f.write_str(&mask_urls(&self.written()))
     }
 }
 
@@ -196,14 +219,20 @@ pub(in crate::cli) fn url_forms() -> String {
     };
     let adapters = crate::registry::adapters();
     let setups = adapters.iter().filter_map(|adapter| adapter.setup);
+    let setups = setups.filter(|setup| !setup.is_destination_only());
     setups.map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// Shortens an invalid URL for display. A password can be anywhere before its last `@`.
 pub(in crate::cli) fn without_login(text: &str) -> String {
-    match text.rsplit_once('@') {
-        Some((_, rest)) => format!("...@{rest}"),
-        None => text.to_owned(),
+    let masked = mask_urls(text);
+    match text.chars().rev().position(|symbol| symbol == '@') {
+        // Masking keeps the number of characters.
+        Some(after) => {
+            let rest = masked.chars().skip(text.chars().count() - after);
+            format!("...@{}", String::from_iter(rest))
+        }
+        None => masked,
     }
 }
 
