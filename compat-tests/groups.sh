@@ -16,6 +16,7 @@ group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node o
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j mosquitto"
 group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
+group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "mosquitto influxdb tinyproxy"
 group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
@@ -34,6 +35,8 @@ prerequisite mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto 
 prerequisite nginx apt 3 "nginx libnginx-mod-stream" \
     "/usr/sbin/nginx /usr/lib/nginx/modules/ngx_stream_module.so"
 prerequisite haproxy apt 5 "haproxy" "/usr/sbin/haproxy"
+prerequisite influxdb apt 20 "influxdb" "influxd"
+prerequisite tinyproxy apt 1 "tinyproxy-bin" "tinyproxy"
 prerequisite nftables apt 6 "nftables iproute2" "nft ip"
 prerequisite nats apt 15 "nats-server" "/usr/sbin/nats-server"
 prerequisite rabbitmq apt 90 "rabbitmq-server" "/usr/lib/rabbitmq/bin/rabbitmq-server"

@@ -395,6 +395,10 @@ fn cookbook_recipes_are_valid() {
     }
     for name in [
         "artemis.password",
+        "elasticsearch.password",
+        "influxdb.password",
+        "oauth.secret",
+        "proxy.password",
         "rabbitmq.password",
         "nats.password",
         "webhook.token",
@@ -466,7 +470,7 @@ fn http_guide_examples_are_valid() {
     let blocks = page.split("```toml\n").skip(1);
     let text = String::from_iter(blocks.map(|rest| rest.split_once("```").unwrap().0));
     let folder = tempfile::tempdir().unwrap();
-    for name in ["webhook.token", "api.key"] {
+    for name in ["webhook.token", "api.key", "oauth.secret"] {
         write_secret(&folder.path().join(name), "s3cret");
     }
     let report = diagnostics_for(folder.path(), &text);

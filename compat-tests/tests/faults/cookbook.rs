@@ -300,6 +300,11 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("weida-gateway routes test"))
         // `compat-tests/tests/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))
+        // `compat-tests/tests/http/main.rs` runs these.
+        .filter(|text| {
+            let hosts = ["influxdb.example", "elasticsearch.example", "proxy.example"];
+            !hosts.iter().any(|host| text.contains(host))
+        })
     {
         let (number, _) = section.split_once('.').unwrap();
         if only.as_ref().is_some_and(|only| only != number) {
