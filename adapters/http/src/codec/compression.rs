@@ -55,7 +55,8 @@ pub(crate) struct Decoder(Box<dyn Read + Send>);
 impl Decoder {
     pub(crate) fn new(coding: Coding, body: Bytes) -> Self {
         // `deflate` means the zlib format (RFC 1950 §2.2), but some clients omit its header.
-        let is_zlib = matches!(*body, [a, b, ..] if a & 15 == 8 && u16::from_be_bytes([a, b]).is_multiple_of(31));
+        let header = body.first_chunk().copied().map_or(0, u16::from_be_bytes);
+        let is_zlib = header & 0x0f00 == 0x0800 && header.is_multiple_of(31);
         let body = Cursor::new(body);
         Self(match coding {
             Coding::Gzip => Box::new(MultiGzDecoder::new(body)),

@@ -1,7 +1,7 @@
 //! Turns a request into a message.
 //!
-//! The checks run in this order: login, method, topic, ACL, route, size, signature. The body is read
-//! late, so only a client that may publish can make the listener buffer one. It is decompressed last.
+//! The checks run in this order: login, method, topic, ACL, route, size, signature. The body is
+//! read late, so only a client that may publish can make the listener buffer or decompress one.
 
 use std::sync::Arc;
 use std::time::Duration;
