@@ -37,7 +37,11 @@ pub async fn start_with(
 ) -> ExitReport {
     let drain = match Box::pin(run(Arc::new(config), inherited, stop, ready)).await {
         Ok(drain) => drain,
-        Err(RunError { exit, reason }) => {
+        Err(RunError {
+            exit,
+            reason,
+            active,
+        }) => {
             match exit {
                 ExitStatus::Rejoin => warn!(
                     code = "CLU005",
@@ -50,6 +54,7 @@ pub async fn start_with(
                 exit,
                 reason: Some(reason),
                 drain: None,
+                active,
             };
         }
     };
@@ -71,6 +76,7 @@ pub async fn start_with(
         },
         reason: None,
         drain: Some(drain),
+        active: None,
     }
 }
 

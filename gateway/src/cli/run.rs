@@ -1,18 +1,25 @@
 //! `run`: loads the configuration and runs the gateway until it receives a signal.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
+use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::{GlobalArgs, config_input, terminal};
-use crate::config::{Config, load};
+use crate::config::{Config, ConfigFiles, Diagnostics, load, load_files};
 use crate::process::sockets::Sockets;
 use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
+
+/// Is set for a gateway that has restarted itself. Its standard input has the [`ConfigFiles`] as JSON.
+const RESTARTED: &str = "WEIDA_RESTARTED";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -24,7 +31,13 @@ pub(super) struct Arguments {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     let mut input = config_input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
-    let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    let files =
+        std::env::var_os(RESTARTED).and_then(|_| serde_json::from_reader(io::stdin().lock()).ok());
+    let loaded = match files {
+        Some(files) => load_files(&input, files, Diagnostics::default()),
+        None => load(&input),
+    };
+    let (config, report) = loaded.map_err(|errors| terminal::invalid(&errors))?;
     global.start_logging(&config.telemetry)?;
     for warning in report.iter() {
         tracing::warn!(
@@ -43,20 +56,26 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     let stop = CancellationToken::new();
     let running = crate::start_with(config, inherited, stop, |_: Started| {});
     let report = block_on(runtime, running);
-    if report.exit == ExitStatus::Rejoin {
-        terminal::fail_with(format!("failed to restart: {}", restart(environment)));
+    if let (ExitStatus::Rejoin, Some(active)) = (report.exit, &report.active) {
+        let Err(error) = restart(environment, &active.files);
+        terminal::fail_with(format!("failed to restart: {error}"));
     }
     Ok(finish(&report))
 }
 
-/// Replaces the process with a new one that has the same ID and arguments. Returns only on failure.
-fn restart(environment: Vec<(OsString, OsString)>) -> std::io::Error {
+/// Replaces the process with a new one that has the same ID and arguments. It gets the active
+/// configuration, because the files may hold an edit that was refused, or that is not finished.
+fn restart(environment: Vec<(OsString, OsString)>, files: &ConfigFiles) -> io::Result<Infallible> {
+    let mut input = File::from(memfd_create("configuration", MemfdFlags::CLOEXEC)?);
+    input.write_all(&serde_json::to_vec(files)?)?;
+    input.rewind()?;
     // The file may have been deleted by an upgrade.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
     command.args(std::env::args_os().skip(1)).envs(environment);
+    command.env(RESTARTED, "1").stdin(input);
     // The inherited sockets have been closed.
-    command.env_remove("LISTEN_FDS").exec()
+    Err(command.env_remove("LISTEN_FDS").exec())
 }
 
 /// Creates the async runtime.

@@ -68,6 +68,7 @@ impl From<ClusterError> for RunError {
                 false => ExitStatus::Fatal,
             },
             reason: logging::error_chain(&error),
+            active: None,
         }
     }
 }
@@ -93,6 +94,7 @@ pub(crate) async fn run(
     let settings = config.cluster.as_ref().expect("the caller has checked it");
     let startup = host.start_admin(Some(Arc::new(admin::Relay::default())))?;
     let (resources, admin) = (Arc::clone(&startup.resources), startup.admin.address());
+    let state = Arc::clone(&resources.state);
     let joining = Box::pin(join(&config, settings, resources, sockets, admin, data_dir));
     let (tasks, shards) = joining.await?;
     let serving = Box::pin(async {
@@ -103,6 +105,7 @@ pub(crate) async fn run(
         if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
             error.exit = ExitStatus::DrainExpired;
         }
+        error.active = Some(state.reloads().loaded());
         error
     })
 }

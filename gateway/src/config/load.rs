@@ -1,5 +1,6 @@
 //! Reads the files and the environment, and runs the checks in order.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
@@ -97,7 +98,12 @@ pub struct ConfigSource {
     pub settings: Settings,
     /// The top-level table as it was written.
     pub root: Section,
+    /// The files as they were read.
+    pub files: ConfigFiles,
 }
+
+/// The paths and contents of the main file and of those in `conf.d`.
+pub type ConfigFiles = Vec<(OsString, Vec<u8>)>;
 
 /// Loads and checks a configuration, without opening a socket. Also returns the warnings.
 ///
@@ -122,13 +128,27 @@ fn load_from(
     text: Option<String>,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
     let mut out = Diagnostics::default();
-    let root = read(input, text, &mut out);
+    let files = read_files(input, text, &mut out);
+    load_files(input, files, out)
+}
+
+/// Like [`load`], for files that have been read. `out` has the diagnostics so far.
+///
+/// # Errors
+///
+/// Returns all diagnostics if one of them is an error.
+pub fn load_files(
+    input: &ConfigInput,
+    files: ConfigFiles,
+    mut out: Diagnostics,
+) -> Result<(Config, Diagnostics), Diagnostics> {
+    let root = merge(input, &files, &mut out);
     // Checking an unreadable document would only report the lost keys as missing.
     let is_unreadable = |entry: &Diagnostic| matches!(entry.code, "E001" | "E002");
     if out.iter().any(is_unreadable) {
         return Err(out);
     }
-    let config = build(&root, input, &mut out);
+    let config = build(&root, input, files, &mut out);
     match out.has_errors() {
         true => Err(out),
         false => Ok((config, out)),
@@ -136,7 +156,7 @@ fn load_from(
 }
 
 /// Builds the configuration, which is meaningful only if no error is reported.
-fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
+fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
     let root = root.with_context(input.context(gateway.allow_inline_secrets));
@@ -232,6 +252,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
             input: input.clone(),
             settings: Settings::from_root(&root),
             root,
+            files,
         }),
     };
     limits::check_memory(&config, out);
@@ -273,29 +294,37 @@ fn check_top_level(root: &Section, out: &mut Diagnostics) -> Section {
     root.without(&ignored)
 }
 
-/// Merges the main file, `conf.d` and the environment. Inline secrets are allowed.
-fn read(input: &ConfigInput, text: Option<String>, out: &mut Diagnostics) -> Section {
-    let context = input.context(true);
-    let mut document = Document::new(&input.file);
-    let location = document.root().location();
+/// Reads the main file, unless `text` replaces it, and `conf.d`.
+fn read_files(input: &ConfigInput, text: Option<String>, out: &mut Diagnostics) -> ConfigFiles {
+    let location = Document::new(&input.file).root().location();
     let unreadable = |path: &Path, (problem, help): ReadError, out: &mut Diagnostics| {
         // The working directory is not obvious in a container or under a service manager.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let message = format!("cannot read {}: {problem}", path.display());
         out.error("E001", &location, message, help);
     };
-    let folder = context.folder.join("conf.d");
+    let folder = input.context(true).folder.join("conf.d");
     let files = included_files(&folder).map_err(|error| unreadable(&folder, error, out));
     let mut files = files.unwrap_or_default();
+    let mut contents = ConfigFiles::new();
     match text {
-        Some(text) => document.add_file(&input.file, text.as_bytes(), out),
+        Some(text) => contents.push((input.file.clone().into(), text.into())),
         None => files.insert(0, input.file.clone()),
     }
     for path in files {
         match read_file(&path) {
-            Ok(bytes) => document.add_file(&path, &bytes, out),
+            Ok(bytes) => contents.push((path.into(), bytes)),
             Err(error) => unreadable(&path, error, out),
         }
+    }
+    contents
+}
+
+/// Merges the files and the environment. Inline secrets are allowed.
+fn merge(input: &ConfigInput, files: &ConfigFiles, out: &mut Diagnostics) -> Section {
+    let mut document = Document::new(&input.file);
+    for (path, bytes) in files {
+        document.add_file(Path::new(path), bytes, out);
     }
     let mut variables: Vec<&(String, String)> = input.environment.iter().collect();
     variables.sort();
@@ -304,7 +333,7 @@ fn read(input: &ConfigInput, text: Option<String>, out: &mut Diagnostics) -> Sec
             document.add_override(name, &path.split("__").collect::<Vec<_>>(), value, out);
         }
     }
-    document.root().with_context(context)
+    document.root().with_context(input.context(true))
 }
 
 /// The reason a file or directory cannot be read, and advice on fixing it.
@@ -354,7 +383,7 @@ fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 /// Fails if the configuration cannot be read or is not valid TOML.
 pub fn credential_files(input: &ConfigInput) -> Result<Vec<PathBuf>, Diagnostics> {
     let mut out = Diagnostics::default();
-    let root = read(input, None, &mut out);
+    let root = merge(input, &read_files(input, None, &mut out), &mut out);
     if out.has_errors() {
         return Err(out);
     }
@@ -380,7 +409,7 @@ pub struct AdminLocation {
 #[must_use]
 pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let mut out = Diagnostics::default();
-    let root = read(input, None, &mut out);
+    let root = merge(input, &read_files(input, None, &mut out), &mut out);
     // If part of the configuration could not be read, that part may set these keys. Do not fall
     // back to defaults then.
     let is_known = |key| !out.has_errors() || root.has(key);

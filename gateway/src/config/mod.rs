@@ -38,8 +38,8 @@ pub use self::admin::{AdminConfig, AdminSocket};
 pub use self::cluster_table::{ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_folders};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
-    AdminLocation, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location, credential_files, load,
-    load_text,
+    AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
+    credential_files, load, load_files, load_text,
 };
 #[cfg(feature = "cluster")]
 pub use self::placement::Placement;

@@ -44,7 +44,7 @@ use self::shards::{NoShards, Shards};
 use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
 use crate::admin::{AccessControl, AdminServer, ShardRelay};
-use crate::config::{COPY_FOLDER, Config};
+use crate::config::{COPY_FOLDER, Config, ConfigSource};
 pub use crate::monitor::BoundAddress;
 use crate::monitor::GatewayState;
 use crate::storage;
@@ -86,6 +86,8 @@ pub struct ExitReport {
     pub reason: Option<String>,
     /// The result of the shutdown, unless the gateway failed.
     pub drain: Option<DrainReport>,
+    /// The configuration that was active when a member of a cluster failed.
+    pub active: Option<Arc<ConfigSource>>,
 }
 
 /// The exit codes of `run`.
@@ -133,6 +135,8 @@ pub struct Inherited {
 pub(crate) struct RunError {
     pub(crate) exit: ExitStatus,
     pub(crate) reason: String,
+    /// See [`ExitReport::active`].
+    pub(crate) active: Option<Arc<ConfigSource>>,
 }
 
 impl RunError {
@@ -145,6 +149,7 @@ impl RunError {
         Self {
             exit: ExitStatus::Fatal,
             reason,
+            active: None,
         }
     }
 
@@ -152,6 +157,7 @@ impl RunError {
         Self {
             exit: ExitStatus::Storage,
             reason,
+            active: None,
         }
     }
 }
