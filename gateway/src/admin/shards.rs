@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::Uri;
+use axum::http::{StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
+use futures_util::future::join_all;
 use serde::Deserialize;
 use weida_bridge::BoxFuture;
 
@@ -93,7 +95,28 @@ pub(super) async fn select(
         Scope::Primary => Some(0),
         Scope::Gateway => None,
     };
+    let path = request.uri().path();
+    let is_for_all =
+        query.shard.is_none() && (path.ends_with(":pause") || path.ends_with(":resume"));
     match (relay.filter(|_| count > 1), shard) {
+        (Some(relay), Some(_)) if is_for_all => {
+            let head = request.into_parts().0;
+            let pass = |shard| {
+                relay.pass(
+                    &state,
+                    shard,
+                    Request::from_parts(head.clone(), Body::empty()),
+                )
+            };
+            let responses = join_all((0..count).map(pass)).await.into_iter();
+            let mut responses = responses.collect::<Result<Vec<_>, _>>()?;
+            // A route may run only on shard 0.
+            let is_fine = |status| [StatusCode::OK, StatusCode::NOT_FOUND].contains(&status);
+            let failed = responses
+                .iter()
+                .position(|response| !is_fine(response.status()));
+            return Ok(responses.swap_remove(failed.unwrap_or(0)));
+        }
         (Some(relay), Some(shard)) => return relay.pass(&state, shard, request).await,
         (Some(relay), None) => drop(request.extensions_mut().insert(relay)),
         (None, _) => {}

@@ -33,7 +33,7 @@ enum Command {
         name: String,
     },
     /// Stop reading from a route's source. Buffered messages are still delivered. The pause lasts
-    /// until `resume`, a restart, or a move of the shard to another gateway.
+    /// until `resume`, or outside a cluster until a restart.
     Pause {
         /// Route name.
         name: String,

@@ -312,7 +312,7 @@ impl GatewayState {
     }
 
     /// Returns the registry once the routes have started. Until then, every spool looks orphaned.
-    fn started_registry(&self) -> Option<Arc<RouteRegistry>> {
+    pub(crate) fn started_registry(&self) -> Option<Arc<RouteRegistry>> {
         self.components.load().as_ref()?;
         self.registry.get()?.upgrade()
     }

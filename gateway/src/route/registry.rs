@@ -8,6 +8,7 @@
 //! | renamed | The old route drains like a removed one. The route with the new name then takes over its stored messages, and starts. |
 //! | moved between this shard and shard 0 | The old route drains first. Its stored messages are then forwarded to shard 0. |
 
+mod pauses;
 mod renames;
 
 use std::collections::{HashMap, HashSet};

@@ -313,8 +313,8 @@ pub(in crate::admin) async fn apply_action(
         Err(unknown) => return unknown.into_response(),
     };
     match action {
-        "pause" => pause(&state, &caller, &route).into_response(),
-        "resume" => resume(&state, &caller, &route).into_response(),
+        "pause" => pause(&state, &caller, &route).await.into_response(),
+        "resume" => resume(&state, &caller, &route).await.into_response(),
         "replay" => replay_route(&state, &caller, &route, &replay_query)
             .await
             .into_response(),
@@ -327,36 +327,36 @@ pub(in crate::admin) async fn apply_action(
 }
 
 /// Stops reading from the route's source. Buffered messages are still delivered. The pause survives
-/// a reload, but not a restart.
+/// a reload, and in a cluster also a restart. Without `shard`, it applies to all shards.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = RouteView), (status = 404)))]
-pub(in crate::admin) fn pause(
+    responses((status = 200, body = RouteView), (status = 404), (status = 507)))]
+pub(in crate::admin) async fn pause(
     state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
-) -> Json<RouteView> {
-    set_paused(state, caller, route, true)
+) -> Result<Json<RouteView>, Problem> {
+    set_paused(state, caller, route, true).await
 }
 
 /// Resumes a paused route.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:resume", tag = "routes",
     operation_id = "resume_route", params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = RouteView), (status = 404)))]
-pub(in crate::admin) fn resume(
+    responses((status = 200, body = RouteView), (status = 404), (status = 507)))]
+pub(in crate::admin) async fn resume(
     state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
-) -> Json<RouteView> {
-    set_paused(state, caller, route, false)
+) -> Result<Json<RouteView>, Problem> {
+    set_paused(state, caller, route, false).await
 }
 
-fn set_paused(
+async fn set_paused(
     state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
     paused: bool,
-) -> Json<RouteView> {
+) -> Result<Json<RouteView>, Problem> {
     let changed = route.engine().set_paused(paused);
     let event = if paused {
         "route-pause"
@@ -374,7 +374,21 @@ fn set_paused(
         event,
         serde_json::json!({ "route": route.id().as_str(), "changed": changed }),
     );
-    Json(RouteView::new(state, route, Instant::now()))
+    if let Some(registry) = state
+        .started_registry()
+        .filter(|_| state.membership().is_some())
+    {
+        registry
+            .save_pause(route.id(), paused)
+            .await
+            .map_err(|error| {
+                Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved")
+                    .with_detail(format!(
+                        "the change is active, but only until the shard moves: {error}"
+                    ))
+            })?;
+    }
+    Ok(Json(RouteView::new(state, route, Instant::now())))
 }
 
 /// Shows how the route would handle a message, without sending it.
