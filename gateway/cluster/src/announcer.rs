@@ -92,7 +92,7 @@ impl Announcer<'_> {
             if stored.is_none() {
                 let log = match &self.first_shard_log {
                     Some(log) => log,
-                    None => (self.first_shard_log).insert(self.storage.open(0).await?.0),
+                    None => (self.first_shard_log).insert(self.storage.log(0)?),
                 };
                 stored = last_shard_count(&**log).await?;
             }

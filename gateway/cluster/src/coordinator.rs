@@ -22,7 +22,8 @@ use crate::roster::{Roster, SharedRoster};
 use crate::shard::{LocalShard, ShardTask};
 use crate::view::View;
 use crate::{
-    ClusterError, ClusterStatus, OwnedShard, PAUSE, Profile, SHARDS_SETTING, ShardStorage,
+    Checkpoints, ClusterError, ClusterStatus, Links, OwnedShard, PAUSE, Profile, SHARDS_SETTING,
+    ShardStorage,
 };
 
 /// How long a gateway that leaves keeps a shard whose follower has not caught up.
@@ -48,6 +49,10 @@ pub struct Coordinator {
     pub members_log: Arc<dyn ReplicatedLog>,
     /// Opens the shards.
     pub storage: Arc<dyn ShardStorage>,
+    /// Reports which of the other gateways this one reaches.
+    pub links: Arc<dyn Links>,
+    /// A few kilobytes at most, which appear in the status of all gateways within about a second.
+    pub notes: watch::Receiver<serde_json::Value>,
     /// The name, address and settings that this gateway announces.
     pub profile: Profile,
     /// The number of shards.
@@ -56,7 +61,7 @@ pub struct Coordinator {
     pub lease: Duration,
     /// The size in bytes that a shard's log may have beyond twice the size of its store.
     pub log_slack: u64,
-    /// Where the state of the cluster is reported.
+    /// Where the state of the cluster is reported. It starts with the checkpoints of the last run.
     pub status: watch::Sender<ClusterStatus>,
 }
 
@@ -78,6 +83,8 @@ struct Driver<'a, W> {
     leave: CancellationToken,
     has_joined: bool,
     leaving_since: Option<Instant>,
+    /// Since when other gateways have been easier to reach than this one.
+    cut_off_since: Option<Instant>,
     /// The problem that was logged last.
     problem: Option<String>,
     /// The first failure of a follower, which is returned once all shards are released.
@@ -125,11 +132,12 @@ impl Coordinator {
         let own = Announcement {
             id,
             profile: self.profile.clone(),
-            phase: Phase::Joining,
-            shards: Vec::new(),
+            ..Announcement::default()
         };
+        let mut saved = self.status.borrow().checkpoints.clone();
+        saved.resize(self.shards, Checkpoints::default());
         let membership = Arc::new(SharedRoster {
-            roster: Mutex::new(Roster::new(own, self.lease, Instant::now())),
+            roster: Mutex::new(Roster::new(own, saved.clone(), self.lease, Instant::now())),
             changed: Notify::new(),
             urgent: Notify::new(),
         });
@@ -140,6 +148,7 @@ impl Coordinator {
             leave: leave.child_token(),
             has_joined: false,
             leaving_since: None,
+            cut_off_since: None,
             problem: None,
             failure: None,
             local: BTreeMap::new(),
@@ -147,6 +156,10 @@ impl Coordinator {
             tasks: JoinSet::new(),
             wrap,
         };
+        // Only this gateway may know of the last changes, even if it is not to follow their shard.
+        for index in (0..self.shards).filter(|index| saved[*index] != Checkpoints::default()) {
+            driver.start(index).stop.cancel();
+        }
         let announcer = announce(&self.members_log, &*self.storage, self.shards, &membership);
         let mut announcer = pin!(announcer);
         let result = tokio::select! {
@@ -154,8 +167,11 @@ impl Coordinator {
             result = driver.run() => result,
             Err(error) = &mut announcer => return Err(CoordinatorError { shard: None, error }),
         };
+        driver.update_own(&mut membership.roster.lock());
+        let checkpoints = membership.roster.lock().checkpoints.clone();
+        (self.status).send_modify(|status| status.checkpoints = checkpoints);
         // A gateway that may still be serving must not delay its error.
-        if driver.local.is_empty()
+        if (driver.local.is_empty() || !driver.has_joined)
             && !result.as_ref().is_err_and(|error| error.shard.is_some())
             && membership.roster.lock().has_announced
         {
@@ -201,6 +217,7 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
         index: usize,
         result: Result<(), ClusterError>,
     ) -> Result<(), CoordinatorError> {
+        self.update_own(&mut self.membership.roster.lock());
         let local = self.local.remove(&index);
         if let Err(error) = result {
             let shard = Some(index);
@@ -223,9 +240,12 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
         } else {
             self.has_joined |= roster.may_join()?;
         }
+        let notes = self.coordinator.notes.borrow().clone();
+        roster.set_links(&*self.coordinator.links, notes);
         self.update_own(roster);
         self.update_problem(roster);
         let view = View::new(roster, self.coordinator.shards);
+        self.cut_off_since = view.is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
         match self.leaving_since {
             Some(since) => self.give_up_shards(&view, since + CATCH_UP_TIMEOUT <= now),
             None if self.has_joined => {
@@ -236,13 +256,19 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
             }
             None => {}
         }
-        let status = view.status(self.has_joined, self.problem.clone());
+        let mut status = view.status(self.has_joined, self.problem.clone());
+        status.checkpoints.clone_from(&roster.checkpoints);
+        for shard in &mut status.shards {
+            shard.is_copy_unused = self.leaving_since.is_none()
+                && view.is_owned(shard.index)
+                && !self.local.contains_key(&shard.index);
+        }
         (self.coordinator.status).send_if_modified(|current| {
             let is_modified = *current != status;
             *current = status;
             is_modified
         });
-        let is_idle = self.local.keys().all(|index| view.is_owned(*index));
+        let is_idle = view.is_connected() && self.local.keys().all(|index| view.is_owned(*index));
         self.update_own(roster);
         if roster.is_urgent {
             membership.urgent.notify_one();
@@ -260,6 +286,9 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
             None if self.has_joined => Phase::Active,
             None => Phase::Joining,
         };
+        for (index, local) in &self.local {
+            local.record_checkpoint(*index, roster);
+        }
         let reports = (self.local.iter()).filter_map(|(index, local)| local.report(*index));
         roster.set_own(phase, reports.collect());
     }
@@ -282,14 +311,27 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
     }
 
     fn follow_shards(&mut self, view: &View<'_>, now: Instant) {
-        self.unowned_since.retain(|index, _| !view.is_owned(*index));
+        (self.unowned_since).retain(|index, _| !view.is_owned(*index) && !view.is_lost(*index));
+        let lease = self.coordinator.lease;
+        let is_cut_off = self.cut_off_since.is_some_and(|since| since + lease <= now);
         for index in 0..self.coordinator.shards {
             let is_stuck = !view.is_owned(index) && {
                 let since = *self.unowned_since.entry(index).or_insert(now);
-                since + self.coordinator.lease * STUCK_LEASES <= now
+                since + lease * STUCK_LEASES <= now
             };
             match self.local.get(&index) {
-                None if is_stuck || view.should_follow(index) => self.start(index),
+                None if view.is_lost(index) => {}
+                None if is_stuck || view.should_follow(index) => drop(self.start(index)),
+                // This gateway has started on the empty log without knowing of the earlier one.
+                Some(local) if view.is_lost(index) && local.is_owner() => {
+                    hand_over(index, local, "log lost");
+                }
+                Some(local)
+                    if is_cut_off && local.is_owner() && view.is_ready_for_release(index) =>
+                {
+                    hand_over(index, local, "unreachable");
+                }
+                Some(local) if view.is_lost(index) => local.stop.cancel(),
                 Some(local) if view.is_relieved(index) => local.stop.cancel(),
                 Some(local) if !view.is_owned(index) => local.poll.notify_one(),
                 None | Some(_) => {}
@@ -297,10 +339,11 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
         }
     }
 
-    fn start(&mut self, index: usize) {
+    fn start(&mut self, index: usize) -> Arc<LocalShard> {
+        let local = Arc::clone(self.local.entry(index).or_default());
         let task = ShardTask {
             index,
-            local: Arc::clone(self.local.entry(index).or_default()),
+            local: Arc::clone(&local),
             storage: Arc::clone(&self.coordinator.storage),
             profile: self.coordinator.profile.clone(),
             lease: self.coordinator.lease,
@@ -311,6 +354,7 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
         };
         let task = async move { (index, task.run().await) };
         (self.tasks).spawn((self.wrap)(Box::pin(task.in_current_span())));
+        local
     }
 
     /// Hands over one shard at a time, so that few clients reconnect at once.

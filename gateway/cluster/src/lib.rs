@@ -4,7 +4,8 @@
 //!
 //! A shard is a store with its own [`ReplicatedLog`]. Its [`Owner`] appends the store's changes to
 //! the log. A standby ([`Member::take_over`]) applies the log to a local copy, and takes over when
-//! the owner releases the log, falls silent, or [has been restarted](Profile::lock_id).
+//! the owner releases the log, falls silent, or is known to have ended: it
+//! [has been restarted](Profile::lock_id), or its [port is closed](Link::Closed).
 //!
 //! ```text
 //!            the log is empty, released, or silent for the lease;
@@ -29,9 +30,11 @@
 //! until it has caught up, and the current owner then releases it.
 //!
 //! The members log only decides who follows a shard and when it is handed over. If that log is
-//! unavailable or lost, owners keep serving, and followers still take over.
+//! unavailable or lost, owners keep serving, and followers still take over. If a shard's log has
+//! lost changes, which [`Checkpoints`] show, the shard has no owner until [`Member::restore`].
 
 mod announcer;
+mod checkpoint;
 mod compaction;
 mod coordinator;
 mod members_log;
@@ -57,10 +60,12 @@ use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{Store, StoreError};
 
+pub use self::checkpoint::{Checkpoint, Checkpoints};
 pub use self::coordinator::{Coordinator, CoordinatorError};
 pub use self::members_log::set_shard_count;
 pub use self::owner::Owner;
-pub use self::shard::{OpenShard, OwnedShard, ShardStorage};
+pub use self::roster::{Link, Links};
+pub use self::shard::{OwnedShard, ShardStorage};
 pub use self::status::{
     ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus, Status, StatusCell,
 };
@@ -103,6 +108,14 @@ pub struct Profile {
     /// The gateway's ID in the members log. A [`Coordinator`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member_id: Option<u64>,
+    /// When an operator last replaced the shard's log or accepted its loss, in seconds since the
+    /// Unix epoch. Each owner inherits it from the previous one, unless its own is higher.
+    #[serde(default)]
+    pub generation: u64,
+    /// A random number that tells the shard's log from one that has replaced it. The first owner
+    /// chooses it, and the others inherit it.
+    #[serde(default)]
+    pub origin: u64,
     /// The settings that must be the same on all gateways.
     pub settings: BTreeMap<String, String>,
 }
@@ -171,7 +184,7 @@ pub enum ClusterError {
     Unreadable(u64),
     /// The servers or the existing log do not fit the configuration.
     #[error(transparent)]
-    Log(LogError),
+    Log(#[from] LogError),
     /// The local copy has failed.
     #[error("the local copy of the cluster's store failed")]
     Copy(#[from] StoreError),

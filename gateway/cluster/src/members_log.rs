@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use tracing::debug;
 use weida_bridge::cluster::{LogError, ReplicatedLog};
 
-use crate::record::{Kind, Record};
-use crate::{ClusterError, PAUSE, Profile, SHARDS_SETTING};
+use crate::checkpoint::last_profile;
+use crate::{Checkpoint, ClusterError, PAUSE, Profile, SHARDS_SETTING};
 
 /// The number of records that a purge keeps, and the number of records between two purges.
 const KEPT_RECORDS: u64 = 128;
@@ -23,13 +23,20 @@ const MAX_MISSES: u32 = 10;
 const MAX_ATTEMPTS: u32 = 50;
 
 /// The state of one gateway.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Announcement {
     /// A random number that identifies the gateway's process.
     pub(crate) id: u64,
     pub(crate) profile: Profile,
     pub(crate) phase: Phase,
     pub(crate) shards: Vec<ShardReport>,
+    /// The IDs of the gateways that it is connected to. `None` with one shard, which needs none.
+    pub(crate) reaches: Option<Vec<u64>>,
+    /// The last change of each shard that it knows of.
+    pub(crate) checkpoints: Vec<Checkpoint>,
+    /// See [`Coordinator::notes`](crate::Coordinator::notes).
+    pub(crate) notes: serde_json::Value,
 }
 
 /// The life of a gateway in the cluster.
@@ -37,8 +44,9 @@ pub(crate) struct Announcement {
 /// ```text
 /// Joining --the others have answered--> Active --drain--> Leaving --all released--> Left
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
+    #[default]
     Joining,
     Active,
     Leaving,
@@ -54,6 +62,9 @@ pub(crate) struct ShardReport {
     pub(crate) lag: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
+    /// Whether the log has lost acknowledged changes.
+    #[serde(default)]
+    pub(crate) is_lost: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,29 +206,9 @@ pub(crate) fn check_shard_count(ours: usize, stored: Option<usize>) -> Result<()
 /// Returns the number of shards that the last owner of a shard's log had, for a cluster without a
 /// members log. Releases that had only one shard did not record it.
 pub(crate) async fn last_shard_count(log: &dyn ReplicatedLog) -> Result<Option<usize>, LogError> {
-    let bounds = log.bounds().await?;
-    // The search goes backwards, in windows that double.
-    let (mut end, mut window) = (bounds.end, 1);
-    while end > bounds.start {
-        let start = end.saturating_sub(window).max(bounds.start);
-        let (mut next, mut last) = (start, None);
-        while next < end {
-            let records = log.read(next).await?;
-            let missing = || LogError::Unavailable(format!("record {next} is missing"));
-            next = records.last().ok_or_else(missing)?.0 + 1;
-            for (sequence, bytes) in records {
-                let record = Record::decode(bytes).filter(|record| {
-                    record.sequence == sequence && !matches!(record.kind, Kind::Part | Kind::Commit)
-                });
-                last = record.or(last);
-            }
-        }
-        if let Some(record) = last {
-            let profile: Profile = serde_json::from_slice(&record.payload).unwrap_or_default();
-            let count = profile.settings.get(SHARDS_SETTING);
-            return Ok(count.and_then(|count| count.parse().ok()).or(Some(1)));
-        }
-        (end, window) = (start, window * 2);
-    }
-    Ok(None)
+    let last = last_profile(log, &log.bounds().await?).await?;
+    Ok(last.map(|(_, profile)| {
+        let count = profile.settings.get(SHARDS_SETTING);
+        count.and_then(|count| count.parse().ok()).unwrap_or(1)
+    }))
 }

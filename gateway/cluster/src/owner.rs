@@ -12,12 +12,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::cluster::LogError;
 use weida_bridge::store::Batch;
-use weida_bridge::{Store, StoreError};
+use weida_bridge::{MemoryStore, Store, StoreError};
 
+use crate::checkpoint::last_profile;
 use crate::compaction::{Compaction, Pass};
 use crate::record::{Kind, MAX_PAYLOAD_BYTES, Record, encode_writes};
 use crate::store::{ReplicatedStore, Request};
-use crate::{ClusterError, Member, PAUSE, StatusCell};
+use crate::{Checkpoints, ClusterError, Member, PAUSE, StatusCell};
 
 /// The most batches that wait for the log. Further writers wait for a place.
 const MAX_QUEUED: usize = 1024;
@@ -75,23 +76,66 @@ impl Tail {
     }
 }
 
+impl Member {
+    /// Makes a log that has lost changes usable again. Its contents are replaced with the local
+    /// copy, which has the changes up to `checkpoints.copy`, unless that lacks some and the log
+    /// is longer. Returns whether they were. The copy is dropped before any gateway follows the log.
+    ///
+    /// # Errors
+    /// Fails if the log stays unavailable, or if something else writes to it.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the log remains lost, and this can be repeated.
+    pub async fn restore(self, checkpoints: Checkpoints) -> Result<bool, ClusterError> {
+        let log = Arc::clone(&self.log);
+        let bounds = log.bounds().await?;
+        if checkpoints.verify(&*log).await?.is_some() {
+            return Err(ClusterError::Overtaken);
+        }
+        let Checkpoints { known, copy } = checkpoints;
+        let is_longer = copy.is_none_or(|copy| copy < known && copy.sequence < bounds.end);
+        let last = last_profile(&*log, &bounds).await?;
+        let base = last.map(|(record, _)| record.base);
+        let base = base.filter(|base| is_longer && bounds.start <= *base);
+        let tail = Tail {
+            next: bounds.end,
+            base: base.unwrap_or(bounds.end),
+            bytes: 0,
+        };
+        let mut writer = Writer::new(self, rand::random(), tail);
+        let expiry = writer.lease_expiry();
+        let write = async {
+            // Until it has a record with a profile again, a purged log counts as lost.
+            if base.is_none() {
+                log.purge(tail.base).await?;
+                writer.compaction = Compaction::Copying(Pass::new(tail.base, 0));
+            }
+            while writer.compaction.is_copying() {
+                writer.copy_rows().await?;
+            }
+            writer.member.copy = Arc::new(MemoryStore::new(0, 0));
+            writer.member.profile.generation = checkpoints.next_generation();
+            writer.announce(Kind::Claim).await?;
+            writer.announce(Kind::Release).await
+        };
+        tokio::select! {
+            biased;
+            error = expiry => Err(error),
+            result = write => result.map(|()| base.is_none()),
+        }
+    }
+}
+
 impl Owner {
     /// Commits a heartbeat, because the claim may have been sent long ago.
     pub(crate) async fn start(member: Member, id: u64, tail: Tail) -> Result<Self, ClusterError> {
         let (sender, requests) = mpsc::channel(MAX_QUEUED);
-        let deadline = Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4));
+        let mut writer = Writer::new(member, id, tail);
         let store = Arc::new(ReplicatedStore {
-            copy: Arc::clone(&member.copy),
+            copy: Arc::clone(&writer.member.copy),
             requests: sender,
-            deadline: Arc::clone(&deadline),
+            deadline: Arc::clone(&writer.deadline),
         });
-        let mut writer = Writer {
-            deadline,
-            member,
-            id,
-            tail,
-            compaction: Compaction::Idle,
-        };
         let expiry = writer.lease_expiry();
         tokio::select! {
             biased;
@@ -139,6 +183,16 @@ impl Owner {
 }
 
 impl Writer {
+    fn new(member: Member, id: u64, tail: Tail) -> Self {
+        Self {
+            deadline: Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4)),
+            member,
+            id,
+            tail,
+            compaction: Compaction::Idle,
+        }
+    }
+
     /// Returns a future that completes when the deadline has passed.
     fn lease_expiry(&self) -> impl Future<Output = ClusterError> + use<> {
         let deadline = Arc::clone(&self.deadline);
@@ -272,7 +326,12 @@ impl Writer {
         drop(deadline);
         let status = &self.member.status;
         status.report(None);
-        status.update(|status| status.position = self.tail.next - 1);
+        status.update(|status| {
+            status.position = self.tail.next - 1;
+            if kind == Kind::Commit {
+                (status.checkpoint.sequence, status.checkpoint.owner) = (status.position, self.id);
+            }
+        });
         Ok(())
     }
 

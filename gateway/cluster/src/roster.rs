@@ -4,6 +4,7 @@
 //! proves that the log works and has been read to its end. An outage makes no peer look dead.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,8 +12,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::ClusterError;
 use crate::members_log::{Announcement, Phase, ShardReport};
+use crate::{Checkpoint, Checkpoints, ClusterError};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,6 +27,23 @@ const MAX_DELAYS: u32 = 3;
 
 /// The number of restarted gateways that are remembered.
 const MAX_ENDED: usize = 256;
+
+/// The source of the states of this gateway's connections to the others.
+pub trait Links: Send + Sync + Debug {
+    /// Returns the state of the connection to `address`. The first call starts to connect.
+    fn link(&self, address: &str) -> Link;
+}
+
+/// The state of the connection to another gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Link {
+    /// The gateway responds.
+    Up,
+    /// The gateway does not respond. It may be busy, paused or cut off, and still serve clients.
+    Down,
+    /// The gateway has responded before, and its machine now reports that the port is closed.
+    Closed,
+}
 
 /// The roster, and the signals between the coordinator and its announcer.
 #[derive(Debug)]
@@ -41,6 +59,7 @@ pub(crate) struct SharedRoster {
 ///
 /// ```text
 /// Responsive --one announcement missed--> Overdue --half the lease--> Silent --> forgotten
+///                                                  or port closed
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
@@ -59,6 +78,8 @@ struct Peer {
     is_historic: bool,
     /// Whether it announced itself before this gateway did, and has not been silent since.
     is_senior: bool,
+    /// Whether its port is closed. This no longer changes once it is silent.
+    is_closed: bool,
 }
 
 #[derive(Debug)]
@@ -70,6 +91,8 @@ pub(crate) struct Roster {
     pub(crate) has_announced: bool,
     /// Why the members log cannot be used at the moment.
     pub(crate) problem: Option<String>,
+    /// The checkpoints of each shard.
+    pub(crate) checkpoints: Vec<Checkpoints>,
     peers: BTreeMap<u64, Peer>,
     /// The IDs of the gateways whose lock a later one has taken, newest first.
     ended: VecDeque<u64>,
@@ -83,12 +106,18 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    pub(crate) const fn new(own: Announcement, lease: Duration, now: Instant) -> Self {
+    pub(crate) const fn new(
+        own: Announcement,
+        checkpoints: Vec<Checkpoints>,
+        lease: Duration,
+        now: Instant,
+    ) -> Self {
         Self {
             own,
             is_urgent: false,
             has_announced: false,
             problem: None,
+            checkpoints,
             peers: BTreeMap::new(),
             ended: VecDeque::new(),
             lease,
@@ -116,10 +145,47 @@ impl Roster {
 
     /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
     pub(crate) fn set_own(&mut self, phase: Phase, shards: Vec<ShardReport>) {
-        let key = |report: &ShardReport| (report.index, report.role, report.problem.is_some());
+        let key = |report: &ShardReport| {
+            (
+                report.index,
+                report.role,
+                report.problem.is_some(),
+                report.is_lost,
+            )
+        };
         self.is_urgent |=
             phase != self.own.phase || !shards.iter().map(key).eq(self.own.shards.iter().map(key));
         (self.own.phase, self.own.shards) = (phase, shards);
+        self.own.checkpoints = Vec::from_iter(self.checkpoints.iter().map(|shard| shard.known));
+    }
+
+    /// Updates the connections to the peers, and this gateway's notes.
+    pub(crate) fn set_links(&mut self, links: &dyn Links, notes: serde_json::Value) {
+        let (own, mut reaches) = (&mut self.own, Vec::new());
+        for (id, peer) in &mut self.peers {
+            let profile = &peer.announcement.profile;
+            // A connection to this gateway's own address would succeed, but end here.
+            if let Some(address) = &profile.address
+                && profile.address != own.profile.address
+                && !peer.is_historic
+                && peer.health != Health::Silent
+                && own.profile.check(profile).is_ok()
+            {
+                let link = links.link(address);
+                peer.is_closed = link == Link::Closed;
+                reaches.extend((link == Link::Up).then_some(*id));
+            }
+        }
+        let reaches = (self.checkpoints.len() > 1).then_some(reaches);
+        self.is_urgent |= own.reaches != reaches || own.notes != notes;
+        (own.reaches, own.notes) = (reaches, notes);
+    }
+
+    /// Records that a shard's log has had this change.
+    pub(crate) fn advance(&mut self, index: usize, checkpoint: Checkpoint) {
+        if let Some(shard) = self.checkpoints.get_mut(index) {
+            shard.known = shard.known.max(checkpoint);
+        }
     }
 
     /// Records an announcement from the log.
@@ -127,6 +193,11 @@ impl Roster {
         if announcement.id == self.own.id {
             self.has_announced = true;
             return;
+        }
+        let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
+        let checkpoints = announcement.checkpoints.iter().enumerate();
+        for (index, checkpoint) in checkpoints.filter(|_| is_compatible) {
+            self.advance(index, *checkpoint);
         }
         if let Some(lock_id) = announcement.profile.lock_id {
             if self.own.profile.lock_id == Some(lock_id) {
@@ -142,7 +213,6 @@ impl Roster {
         let previous = self.peers.remove(&announcement.id);
         let known = previous.as_ref().filter(|peer| !peer.is_historic);
         let gateway = &announcement.profile.name;
-        let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
         if announcement.phase == Phase::Left {
             if known.is_some() && is_compatible {
                 info!(code = "CLU012", gateway, "gateway left the cluster");
@@ -163,6 +233,7 @@ impl Roster {
             health: Health::Responsive,
             seen_at: now,
             is_historic,
+            is_closed: false,
             is_senior: previous.map_or(!self.has_announced, |peer| peer.is_senior),
             announcement,
         };
@@ -171,21 +242,31 @@ impl Roster {
 
     fn record_end(&mut self, id: u64) {
         self.peers.remove(&id);
-        if !self.has_ended(id) {
+        if !self.ended.contains(&id) {
             self.ended.truncate(MAX_ENDED - 1);
             self.ended.push_front(id);
         }
     }
 
-    /// Returns whether the gateway with this ID is known to have stopped.
-    pub(crate) fn has_ended(&self, id: u64) -> bool {
-        self.ended.contains(&id)
+    /// Returns how long the shards of the gateway with this ID must be silent before a takeover.
+    pub(crate) fn allowed_silence(&self, id: u64) -> Duration {
+        match self.peers.get(&id) {
+            // A firewall can also report a closed port, but then the heartbeats continue.
+            Some(peer) if peer.is_closed && peer.health == Health::Silent => {
+                self.interval() * 3 / 2
+            }
+            None if self.ended.contains(&id) => Duration::ZERO,
+            _ => self.lease,
+        }
     }
 
     /// Returns whether to announce now, which is also the way to confirm that a peer is overdue.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        let is_suspect =
-            |peer: &Peer| peer.health == Health::Responsive && self.overdue_at(peer) <= now;
+        let is_suspect = |peer: &Peer| match peer.health {
+            Health::Responsive => self.overdue_at(peer) <= now,
+            Health::Overdue => peer.is_closed,
+            Health::Silent => false,
+        };
         self.is_urgent
             || (self.committed_at).is_none_or(|at| at + self.interval() <= now)
             || self.peers.values().any(is_suspect)
@@ -212,7 +293,7 @@ impl Roster {
                 Health::Responsive if self.overdue_at(peer) <= sent_at => {
                     peer.health = Health::Overdue;
                 }
-                Health::Overdue if peer.seen_at + silence <= sent_at => {
+                Health::Overdue if peer.is_closed || peer.seen_at + silence <= sent_at => {
                     (peer.health, peer.is_senior) = (Health::Silent, false);
                     if !peer.is_historic {
                         let gateway = &peer.announcement.profile.name;

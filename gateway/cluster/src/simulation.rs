@@ -2,7 +2,7 @@
 //!
 //! A log loses requests and replies, applies requests late, serves stale reads, goes down during
 //! leader changes, and sometimes ignores the expected position. Gateways are killed, drained, cut
-//! off from the logs, and paused beyond their lease.
+//! off from the logs or from each other, and paused beyond their lease.
 
 mod cluster;
 mod gateway;
@@ -22,7 +22,7 @@ use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, MemoryStore, Store};
 
-use crate::{ClusterError, Member, OpenShard, Profile, ShardStorage};
+use crate::{Checkpoints, ClusterError, Link, Links, Member, Profile, ShardStorage};
 
 const LEASE: Duration = Duration::from_secs(20);
 
@@ -43,6 +43,12 @@ struct World {
     shards: [ShardHistory; MEMBERS],
     cut_until: [Instant; MAX_GATEWAYS],
     paused_until: [Instant; MAX_GATEWAYS],
+    /// What a gateway (the first index) sees of another one, and until when.
+    links: [[(Link, Instant); MAX_GATEWAYS]; MAX_GATEWAYS],
+    /// The gateways whose process runs.
+    running: BTreeSet<usize>,
+    /// The checkpoints that each gateway has saved.
+    disks: [Vec<Checkpoints>; MAX_GATEWAYS],
 }
 
 #[derive(Debug)]
@@ -92,7 +98,20 @@ impl World {
             shards: Default::default(),
             cut_until: [now; MAX_GATEWAYS],
             paused_until: [now; MAX_GATEWAYS],
+            links: [[(Link::Up, now); MAX_GATEWAYS]; MAX_GATEWAYS],
+            running: BTreeSet::new(),
+            disks: Default::default(),
         }))
+    }
+
+    /// Blocks the packets to a gateway, and with `both_ways` also those from it.
+    fn block(&mut self, gateway: usize, both_ways: bool, link: Link, until: Instant) {
+        for other in 0..MAX_GATEWAYS {
+            self.links[other][gateway] = (link, until);
+            if both_ways {
+                self.links[gateway][other] = (link, until);
+            }
+        }
     }
 
     fn fault(&mut self) -> bool {
@@ -193,19 +212,38 @@ impl Site {
             address: Some(format!("address {}", self.gateway)),
             lock_id: Some(self.gateway as u64),
             member_id: None,
+            generation: 0,
+            origin: 0,
             settings: [("key".into(), setting.into())].into(),
         }
     }
 }
 
+impl Links for Site {
+    fn link(&self, address: &str) -> Link {
+        let other: usize = address["address ".len()..].parse().unwrap();
+        let (world, now) = (self.world.lock(), Instant::now());
+        match world.links[self.gateway][other] {
+            (link, until) if now < until => link,
+            _ if !world.running.contains(&other) => Link::Closed,
+            _ if now < world.paused_until[other] => Link::Down,
+            _ => Link::Up,
+        }
+    }
+}
+
 impl ShardStorage for Site {
-    fn open(&self, shard: usize) -> BoxFuture<'_, Result<OpenShard, ClusterError>> {
+    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
+        Ok(self.log(shard))
+    }
+
+    fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
         let (history, copy) = (&mut self.world.lock().shards[shard], empty_store());
         history.copies += 1;
         history
             .latest_copies
             .insert(self.gateway, Arc::clone(&copy));
-        Box::pin(async move { Ok((self.log(shard), copy as Arc<dyn Store>)) })
+        Box::pin(async move { Ok(copy as Arc<dyn Store>) })
     }
 }
 

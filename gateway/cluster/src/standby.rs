@@ -12,7 +12,7 @@ use weida_bridge::store::{Batch, KeyRange};
 
 use crate::owner::Tail;
 use crate::record::{Kind, Record, decode_writes};
-use crate::{ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
+use crate::{Checkpoint, Checkpoints, ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
 
 /// The time after which a write to the local copy counts as hanging.
 const SLOW_WRITE: Duration = Duration::from_secs(10);
@@ -39,6 +39,8 @@ struct Standby {
     parts: BytesMut,
     /// When the last valid record was read, which is after it was sent.
     last_seen: Instant,
+    /// The last change that was read.
+    checkpoint: Checkpoint,
 }
 
 impl Member {
@@ -51,21 +53,30 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped just after its claim, the other gateways wait for the lease.
     pub async fn take_over(self) -> Result<Owner, ClusterError> {
-        self.follow(|| sleep(PAUSE), |_| false).await
+        let lease = self.lease;
+        self.follow(|| sleep(PAUSE), |_| lease, Checkpoints::default)
+            .await
     }
 
     /// Takes over like [`take_over`](Self::take_over), and awaits `idle` at the end of the log.
-    /// If `has_ended` returns true for the owner's member ID, this does not wait for the lease.
+    /// `silence` returns how long the owner with a member ID may be silent. This claims only a log
+    /// that has the `checkpoints`.
     pub(crate) async fn follow<F: Future>(
-        self,
+        mut self,
         idle: impl Fn() -> F,
-        has_ended: impl Fn(u64) -> bool,
+        silence: impl Fn(u64) -> Duration,
+        checkpoints: impl Fn() -> Checkpoints,
     ) -> Result<Owner, ClusterError> {
         let id = rand::random();
         let mut standby = Standby::new();
         clear(&*self.copy, KeyRange::all()).await?;
         let mut compared_at = None;
         while standby.owner != Some(id) {
+            self.profile.generation = self.profile.generation.max(standby.checkpoint.generation);
+            self.profile.origin = match standby.checkpoint.origin {
+                0 => id,
+                inherited => inherited,
+            };
             let step = async {
                 let now = Instant::now();
                 if compared_at.is_none_or(|at| now >= at + self.lease / 10) {
@@ -75,10 +86,16 @@ impl Member {
                 if standby.read(&self, Some(id)).await? {
                     return Ok(true);
                 }
-                let is_due = standby.is_free
-                    || standby.last_seen.elapsed() >= self.lease
-                    || standby.member_id.is_some_and(&has_ended);
-                Ok(is_due && standby.claim(&self, id).await?)
+                let silence = standby.member_id.map_or(self.lease, &silence);
+                if !standby.is_free && standby.last_seen.elapsed() < silence {
+                    return Ok(false);
+                }
+                let checkpoints = checkpoints();
+                if standby.checkpoint < checkpoints.known {
+                    let verified = checkpoints.verify(&*self.log).await?;
+                    verified.ok_or(ClusterError::Replaced)?;
+                }
+                standby.claim(&self, id).await
             };
             match step.await {
                 Ok(true) => self.status.report(None),
@@ -153,6 +170,7 @@ impl Standby {
             is_free: true,
             parts: BytesMut::new(),
             last_seen: Instant::now(),
+            checkpoint: Checkpoint::default(),
         }
     }
 
@@ -214,6 +232,7 @@ impl Standby {
             let applied = position.saturating_sub(status.position);
             (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
             let is_complete = self.start.is_some_and(|start| start <= self.tail.base);
+            (status.checkpoint, status.is_complete) = (self.checkpoint, Some(is_complete));
             status.is_caught_up |= is_complete && self.tail.next >= self.compared_end;
             status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
             let name = profile.as_ref().map(|(_, profile)| profile.name.clone());
@@ -234,7 +253,8 @@ impl Standby {
             }
             // The owner has compacted the log past this gateway's position.
             *self = Self::new();
-            member.status.update(|status| status.is_caught_up = false);
+            (member.status)
+                .update(|status| (status.is_caught_up, status.is_complete) = (false, Some(false)));
             let cleared = clear(&*member.copy, KeyRange::all()).await;
             cleared.map_err(ClusterError::Copy)?;
         }
@@ -267,12 +287,15 @@ impl Standby {
                 let announced = serde_json::from_slice::<Profile>(&record.payload);
                 let announced = announced.map_err(|_| unreadable())?;
                 self.member_id = announced.member_id;
+                self.checkpoint.generation = announced.generation;
+                self.checkpoint.origin = announced.origin;
                 *profile = Some((sequence, announced));
             }
             Kind::Part => self.parts.extend_from_slice(&record.payload),
             Kind::Commit => {
                 self.parts.extend_from_slice(&record.payload);
                 decode_writes(self.parts.split().freeze(), batch).ok_or_else(unreadable)?;
+                (self.checkpoint.sequence, self.checkpoint.owner) = (sequence, record.owner);
             }
         }
         Ok(())

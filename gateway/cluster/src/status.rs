@@ -2,6 +2,8 @@
 
 use parking_lot::Mutex;
 
+use crate::{Checkpoint, Checkpoints};
+
 /// A gateway's view of its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
@@ -13,10 +15,12 @@ pub struct ClusterStatus {
     pub shards: Vec<ShardStatus>,
     /// Why this gateway cannot read or write one of its logs at the moment.
     pub problem: Option<String>,
+    /// The checkpoints of all shards, in order. Save them, and give them to the next coordinator.
+    pub checkpoints: Vec<Checkpoints>,
 }
 
 /// One gateway in a [`ClusterStatus`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GatewayStatus {
     /// The name from its profile.
     pub name: String,
@@ -28,18 +32,23 @@ pub struct GatewayStatus {
     pub state: GatewayPhase,
     /// The shards that it owns.
     pub shards: Vec<usize>,
+    /// Which connection is missing, if the gateway therefore gets no shards.
+    pub problem: Option<String>,
+    /// See [`Coordinator::notes`](crate::Coordinator::notes).
+    pub notes: serde_json::Value,
 }
 
 /// The state of a gateway, as the members log shows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum GatewayPhase {
     /// It is waiting for the other gateways' announcements.
+    #[default]
     Joining,
     /// It owns or follows its share of the shards.
     Active,
     /// It is handing over its shards before it stops.
     Leaving,
-    /// It has not announced itself for about half the lease.
+    /// It has not announced itself for about half the lease, or its process has ended.
     Silent,
 }
 
@@ -62,6 +71,10 @@ pub struct ShardStatus {
     pub lag: u64,
     /// Why the owner or the standby cannot use the shard's log at the moment.
     pub problem: Option<String>,
+    /// Whether the shard's log has lost acknowledged changes, so that no gateway may own it.
+    pub is_lost: bool,
+    /// Whether the gateway that reports can delete its copy of the shard.
+    pub is_copy_unused: bool,
 }
 
 /// The state of one [`Member`](crate::Member).
@@ -81,6 +94,12 @@ pub struct Status {
     pub is_caught_up: bool,
     /// The position of this gateway's claim, unless another record is known to be there.
     pub(crate) claim: Option<u64>,
+    /// The last change in the local copy.
+    pub(crate) checkpoint: Checkpoint,
+    /// Whether the local copy has all earlier changes. `None` until the previous copy is deleted.
+    pub(crate) is_complete: Option<bool>,
+    /// Whether the log has lost acknowledged changes.
+    pub(crate) is_lost: bool,
 }
 
 /// The shared, current [`Status`].

@@ -1,5 +1,7 @@
 //! Derives from the announcements what this gateway should do, and what it reports.
 
+use std::cmp::Reverse;
+
 use crate::members_log::{Announcement, Phase, Role, ShardReport};
 use crate::placement::{Assignment, Holders, place};
 use crate::roster::{Health, Roster};
@@ -11,6 +13,10 @@ pub(crate) struct View<'a> {
     members: Vec<(&'a Announcement, Health)>,
     /// The gateways that can be given shards.
     candidates: Vec<&'a Announcement>,
+    /// The gateways that get no shards, each with a candidate that it is not connected to.
+    excluded: Vec<(&'a Announcement, &'a Announcement)>,
+    /// Whether this gateway is excluded, and has fewer connections than a candidate.
+    pub(crate) is_cut_off: bool,
     shards: Vec<ShardView<'a>>,
     holders: Vec<Holders>,
     /// This is empty if there is no candidate.
@@ -22,6 +28,8 @@ struct ShardView<'a> {
     owner: Option<(&'a Announcement, &'a ShardReport)>,
     /// Orders gateways that report the same shard as theirs.
     rank: (bool, u64),
+    is_owned: bool,
+    is_lost: bool,
     /// The candidates that follow the shard.
     followers: Vec<(usize, &'a ShardReport)>,
 }
@@ -30,20 +38,70 @@ const fn is_caught_up(report: &ShardReport) -> bool {
     matches!(report.role, Role::Follower { is_caught_up: true })
 }
 
+fn reaches(from: &Announcement, to: &Announcement) -> bool {
+    from.id == to.id || (from.reaches.as_ref()).is_none_or(|ids| ids.contains(&to.id))
+}
+
+fn are_connected(one: &Announcement, other: &Announcement) -> bool {
+    reaches(one, other) && reaches(other, one)
+}
+
+fn is_available((member, health): &(&Announcement, Health)) -> bool {
+    *health == Health::Responsive && matches!(member.phase, Phase::Joining | Phase::Active)
+}
+
 impl<'a> View<'a> {
     pub(crate) fn new(roster: &'a Roster, shard_count: usize) -> Self {
         let members = roster.members();
-        let mut candidates = Vec::new();
+        // The candidates are all connected to each other. The gateways that are easiest to reach
+        // come first, and among those the owners.
+        let available = || {
+            members
+                .iter()
+                .copied()
+                .filter(is_available)
+                .map(|member| member.0)
+        };
+        let rank = |member: &Announcement| {
+            let both_ways = available().filter(|other| are_connected(other, member));
+            (
+                both_ways.count(),
+                available().filter(|other| reaches(other, member)).count(),
+            )
+        };
+        let mut ranked = Vec::from_iter(available());
+        ranked.sort_by_cached_key(|member| {
+            let mut roles = member.shards.iter().map(|report| report.role);
+            Reverse((
+                rank(member),
+                roles.any(|role| matches!(role, Role::Owner { .. })),
+            ))
+        });
+        let (mut candidates, mut excluded) = (Vec::<&Announcement>::new(), Vec::new());
+        for member in ranked {
+            match candidates
+                .iter()
+                .find(|other| !are_connected(member, other))
+            {
+                Some(other) => excluded.push((member, *other)),
+                None => candidates.push(member),
+            }
+        }
+        candidates.sort_by_key(|member| member.id);
+        let mut own = excluded
+            .iter()
+            .filter(|(member, _)| member.id == roster.own.id);
+        let is_cut_off = own.any(|(member, other)| rank(member) < rank(other));
+
         let mut shards = vec![ShardView::default(); shard_count];
         let mut holders = vec![Holders::default(); shard_count];
         for &(member, health) in members.iter().filter(|member| member.1 != Health::Silent) {
             let is_responsive = health == Health::Responsive;
-            let is_staying = matches!(member.phase, Phase::Joining | Phase::Active);
-            let candidate = (is_responsive && is_staying).then_some(candidates.len());
-            candidates.extend(candidate.map(|_| member));
+            let candidate = candidates.iter().position(|other| other.id == member.id);
             for report in (member.shards.iter()).filter(|report| report.index < shard_count) {
                 let (shard, holders) = (&mut shards[report.index], &mut holders[report.index]);
                 match report.role {
+                    Role::Follower { .. } if report.is_lost => shard.is_lost = true,
                     Role::Follower { .. } => {
                         shard.followers.extend(candidate.map(|at| (at, report)));
                         holders.followers.extend(candidate);
@@ -55,18 +113,25 @@ impl<'a> View<'a> {
                     } if (is_responsive, epoch) > shard.rank => {
                         (shard.owner, shard.rank) =
                             (Some((member, report)), (is_responsive, epoch));
+                        shard.is_owned = is_available(&(member, health)) && !is_releasing;
                         holders.owner = candidate.filter(|_| !is_releasing);
                     }
                     Role::Owner { .. } => {}
                 }
             }
         }
-        let rebalance = members.iter().all(|member| member.1 != Health::Overdue);
+        let is_settled = |(shard, holders): (&ShardView<'_>, &Holders)| {
+            shard.is_owned == holders.owner.is_some()
+        };
+        let rebalance = members.iter().all(|member| member.1 != Health::Overdue)
+            && shards.iter().zip(&holders).all(is_settled);
         let assignments = place(&holders, candidates.len(), rebalance);
         Self {
             own_id: roster.own.id,
             members,
             candidates,
+            excluded,
+            is_cut_off,
             shards,
             holders,
             assignments,
@@ -83,7 +148,33 @@ impl<'a> View<'a> {
 
     /// Returns whether the shard has an owner that is responsive and not giving it up.
     pub(crate) fn is_owned(&self, index: usize) -> bool {
-        self.holders[index].owner.is_some()
+        self.shards[index].is_owned && !self.is_lost(index)
+    }
+
+    /// Returns whether a gateway has found that the shard's log has lost changes.
+    pub(crate) fn is_lost(&self, index: usize) -> bool {
+        self.shards[index].is_lost
+    }
+
+    /// Returns whether all running gateways are connected to each other.
+    pub(crate) const fn is_connected(&self) -> bool {
+        self.excluded.is_empty()
+    }
+
+    /// Returns why a gateway gets no shards.
+    fn problem(&self, id: u64) -> Option<String> {
+        let &(member, other) = self.excluded.iter().find(|(member, _)| member.id == id)?;
+        let (from, to) = match reaches(other, member) {
+            true => (&member.profile, &other.profile),
+            false => (&other.profile, &member.profile),
+        };
+        Some(format!(
+            "gets no shards, because {} cannot reach {} at {}; allow UDP to that address, or set \
+             `cluster.bind` and `cluster.advertise`",
+            from.name,
+            to.name,
+            to.address.as_deref().unwrap_or_default()
+        ))
     }
 
     /// Returns whether this gateway should start to follow the shard.
@@ -138,6 +229,8 @@ impl<'a> View<'a> {
             shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
                 (self.shards[*index].owner).is_some_and(|(owner, _)| owner.id == member.id)
             })),
+            problem: self.problem(member.id),
+            notes: member.notes.clone(),
         }));
         gateways.sort_by(|left, right| left.name.cmp(&right.name));
         ClusterStatus {
@@ -145,6 +238,7 @@ impl<'a> View<'a> {
             gateways,
             shards: Vec::from_iter((0..self.shards.len()).map(|index| self.shard_status(index))),
             problem,
+            checkpoints: Vec::new(),
         }
     }
 
@@ -173,6 +267,8 @@ impl<'a> View<'a> {
             position: position.unwrap_or(0),
             lag: standby.map_or(0, |(_, report)| report.lag),
             problem: reports.find_map(|report| report.problem.clone()),
+            is_lost: self.is_lost(index),
+            is_copy_unused: false,
         }
     }
 }

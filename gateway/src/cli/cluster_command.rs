@@ -1,4 +1,4 @@
-//! `cluster status`, `cluster import`, and the `store` command in a cluster.
+//! `cluster status`, `cluster import`, `cluster recover`, and the `store` command in a cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,6 +39,13 @@ enum Command {
         #[arg(long)]
         replace: bool,
     },
+    /// Restore the shards whose stream has lost records from this gateway's copies. The gateways
+    /// can keep running.
+    Recover {
+        /// Also continue the shards of which this gateway has no complete copy, with what remains.
+        #[arg(long)]
+        accept_loss: bool,
+    },
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
@@ -52,6 +59,32 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             }
         }
         Command::Import { folder, replace } => import(global, folder.as_deref(), *replace),
+        Command::Recover { accept_loss } => recover(global, *accept_loss),
+    }
+}
+
+/// Loads the configuration for a command that opens the local copies.
+fn load_cluster(global: &GlobalArgs) -> Result<(Arc<Config>, ClusterConfig), u8> {
+    let input = config_input(global.file());
+    let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    let Some(settings) = config.cluster.clone() else {
+        return Err(terminal::fail_with("the configuration has no [cluster]"));
+    };
+    store::check_user(&config)?;
+    Ok((Arc::new(config), settings))
+}
+
+fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<u8, u8> {
+    let (config, settings) = load_cluster(global)?;
+    let report = |shard, outcome: &str| _ = terminal::out(format!("shard {shard} {outcome}"));
+    let recover = Box::pin(cluster::recover(&config, &settings, accepts_loss, report));
+    match block_on(runtime(&config)?, recover) {
+        Ok(0) => Ok(OK),
+        Ok(_) => Err(terminal::fail_with(
+            "some shards are still lost; run this command on the other gateways, and if none has \
+             a complete copy, add `--accept-loss`",
+        )),
+        Err(error) => Err(terminal::fail_with(error.reason)),
     }
 }
 
@@ -130,9 +163,10 @@ fn describe(cluster: &Value) -> String {
     };
     let gateways = as_array(&cluster["gateways"]).iter();
     let gateways = terminal::table(
-        ["GATEWAY", "ADDRESS", "STATE", "SHARDS"],
-        gateways
-            .map(|gateway| ["name", "address", "state", "shards"].map(|key| cell(&gateway[key]))),
+        ["GATEWAY", "ADDRESS", "STATE", "SHARDS", "PROBLEM"],
+        gateways.map(|gateway| {
+            ["name", "address", "state", "shards", "problem"].map(|key| cell(&gateway[key]))
+        }),
     );
     let keys = ["index", "owner", "standby", "position", "lag", "problem"];
     let shards = as_array(&cluster["shards"]).iter();
@@ -144,13 +178,7 @@ fn describe(cluster: &Value) -> String {
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u8, u8> {
-    let input = config_input(global.file());
-    let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
-    let config = Arc::new(config);
-    let Some(settings) = &config.cluster else {
-        return Err(terminal::fail_with("the configuration has no [cluster]"));
-    };
-    store::check_user(&config)?;
+    let (config, settings) = &load_cluster(global)?;
     let folder = backup.unwrap_or(&settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.
     let mut folders = shard_folders(folder);
@@ -175,9 +203,9 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
     ));
     let progress = progress("copied");
     let import = Box::pin(cluster::import(
-        &config, settings, &folders, replace, progress,
+        config, settings, &folders, replace, progress,
     ));
-    let rows = block_on(runtime(&config)?, import);
+    let rows = block_on(runtime(config)?, import);
     let rows = rows.map_err(|error| terminal::fail_with(error.reason))?;
     if backup.is_some() {
         terminal::note(store::LOST_BANS);

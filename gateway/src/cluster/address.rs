@@ -51,7 +51,7 @@ fn with_defaults(
 }
 
 /// Returns the wildcard address of the same family as `ip`.
-const fn unspecified(ip: IpAddr) -> IpAddr {
+pub(super) const fn unspecified(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),

@@ -1,7 +1,8 @@
 //! Copies the bans from the owner of shard 0 to the other gateways.
 //!
 //! The owner sends a version byte, and then the whole list as a length-delimited frame, at once and
-//! after each change.
+//! after each change. Every other shard stores the list too, so that its next owner has the bans even
+//! while shard 0 is unavailable.
 
 use std::io;
 use std::sync::Arc;
@@ -14,9 +15,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::codec::LengthDelimitedCodec;
+use weida_bridge::Store;
 use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ShardNetwork};
+use weida_bridge::store::Batch;
 
-use crate::monitor::GatewayState;
+use crate::monitor::{BANS_KEY, GatewayState};
 
 const SERVICE: &str = "admin/bans";
 const VERSION: u8 = 1;
@@ -52,6 +55,22 @@ async fn send(mut channel: Channel, mut rows: watch::Receiver<Option<Bytes>>) ->
     }
 }
 
+/// Writes each change of the bans to the store of a shard other than 0, until that is closed.
+pub(crate) async fn store(mut rows: watch::Receiver<Option<Bytes>>, store: Arc<dyn Store>) {
+    rows.mark_changed();
+    while rows.changed().await.is_ok() {
+        let row = rows.borrow_and_update().clone();
+        let Ok(stored) = store.get(BANS_KEY).await else {
+            return;
+        };
+        if let Some(row) = row.filter(|row| Some(row) != stored.as_ref()) {
+            let batch = Batch::new().put(BANS_KEY, row).without_size_limit();
+            // After a failure, the next owner gets the previous list until it reaches shard 0.
+            drop(async { store.batch(batch).await?.await }.await);
+        }
+    }
+}
+
 /// Applies the bans of each owner of shard 0. They stay active between two owners. Never returns.
 pub(crate) async fn follow(state: Arc<GatewayState>, network: Arc<ShardNetwork>) {
     loop {
@@ -61,7 +80,7 @@ pub(crate) async fn follow(state: Arc<GatewayState>, network: Arc<ShardNetwork>)
                 .max_frame_length(MAX_FRAME_BYTES)
                 .new_read(channel);
             while let Some(Ok(row)) = frames.next().await {
-                state.bans().set_copy(row.freeze()).await;
+                state.bans().set_copy(row.freeze(), true).await;
             }
         }
         sleep(RECONNECT_DELAY).await;

@@ -8,22 +8,19 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use weida_bridge::cluster::LogPart;
+use weida_bridge::cluster::{LogPart, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreStats};
 use weida_bridge::{BoxFuture, Store, StoreError};
-use weida_cluster::{ClusterError, ClusterStatus, GatewayPhase, OpenShard, ShardStorage};
+use weida_cluster::{Checkpoints, ClusterError, ClusterStatus, ShardStorage};
 
-use super::open_log;
-use super::salvage::{Salvage, save_position};
+use super::{open_log, recovery};
 use crate::config::{ClusterConfig, Config, StoreSettings};
-use crate::process::{RunError, fatal, storage_failure};
 use crate::storage::log;
 use crate::telemetry::logging;
 
@@ -33,9 +30,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two searches for unused copies.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause before an unavailable log is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
 /// The folders of the copies.
 #[derive(Debug)]
 pub(super) struct LocalCopies {
@@ -43,13 +37,14 @@ pub(super) struct LocalCopies {
     cluster: ClusterConfig,
     metrics: MetricsScope,
     slots: Vec<Slot>,
+    /// The checkpoints in the file. It is locked during a write.
+    saved: Arc<Mutex<Vec<Checkpoints>>>,
 }
 
 /// The folder of one shard.
 #[derive(Debug)]
 struct Slot {
     settings: StoreSettings,
-    salvage: Salvage,
     /// Has one permit, which an open store holds.
     lock: Arc<Semaphore>,
     latest: Mutex<Weak<LocalCopy>>,
@@ -67,12 +62,12 @@ struct OpenStore {
 }
 
 impl LocalCopies {
-    /// Moves the copies of an earlier run aside, for [`check_previous`](Self::check_previous).
-    pub(super) async fn new(
+    /// Leaves the copies of an earlier run in place, because their logs may have been lost.
+    pub(super) fn new(
         config: &Arc<Config>,
         cluster: &ClusterConfig,
         metrics: &MetricsScope,
-    ) -> Result<Arc<Self>, RunError> {
+    ) -> Arc<Self> {
         let folder = &config.store.path;
         let slot = |shard| Slot {
             settings: StoreSettings {
@@ -80,52 +75,30 @@ impl LocalCopies {
                 is_copy: true,
                 ..config.store.clone()
             },
-            salvage: Salvage::new(shard, folder, |parent| cluster.shard_folder(parent, shard)),
             lock: Arc::new(Semaphore::new(1)),
             latest: Mutex::default(),
         };
-        let slots = Vec::from_iter((0..cluster.shards.get()).map(slot));
-        for slot in &slots {
-            slot.salvage.set_aside().await.map_err(storage_failure)?;
-        }
-        let owned = folder.clone();
-        let deleted = spawn_blocking(move || delete(&owned)).await;
-        deleted.map_err(fatal)?.map_err(storage_failure)?;
-        Ok(Arc::new(Self {
+        Arc::new(Self {
             config: Arc::clone(config),
             cluster: cluster.clone(),
             metrics: metrics.clone(),
-            slots,
-        }))
+            slots: Vec::from_iter((0..cluster.shards.get()).map(slot)),
+            saved: Arc::default(),
+        })
     }
 
-    /// Deletes the copies of an earlier run, each once its log is known to have kept its records.
-    pub(super) async fn check_previous(&self) {
-        let mut checks = Vec::new();
-        for (shard, slot) in self.slots.iter().enumerate() {
-            let Some(position) = slot.salvage.previous_position().await else {
-                continue;
-            };
-            // The coordinator reports the problems of logs.
-            let Ok(log) = open_log(&self.config, &self.cluster, LogPart::Shard(shard)) else {
-                return;
-            };
-            checks.push(async move {
-                loop {
-                    match log.bounds().await {
-                        Ok(bounds) => break slot.salvage.resolve(position, bounds.end).await,
-                        Err(_) => sleep(RETRY_PAUSE).await,
-                    }
-                }
-            });
-        }
-        join_all(checks).await;
-        Salvage::delete_previous(&self.config.store.path).await;
-    }
-
-    /// Keeps the closed copy of a shard whose log has lost records.
-    pub(super) async fn keep_as_lost(&self, shard: usize) {
-        self.slots[shard].salvage.keep_current().await;
+    /// Saves the latest checkpoints if they have changed. After a failure, the next call tries again.
+    pub(super) async fn save_checkpoints(&self, status: &watch::Receiver<ClusterStatus>) {
+        let (file, status) = (recovery::file(&self.config, &self.cluster), status.clone());
+        let saved = Arc::clone(&self.saved);
+        let save = spawn_blocking(move || {
+            let mut saved = saved.lock();
+            let latest = status.borrow().checkpoints.clone();
+            if *saved != latest && recovery::save(&file, &latest).is_ok() {
+                *saved = latest;
+            }
+        });
+        drop(timeout(CLOSE_TIMEOUT, save).await);
     }
 
     /// Closes all copies, and keeps their files.
@@ -135,30 +108,15 @@ impl LocalCopies {
         }
     }
 
-    /// Records the log position of each open copy, and deletes the files of closed ones. It waits
-    /// for a second search, and deletes nothing while the gateway leaves, so that the copy of a lost
-    /// log is still there when the coordinator has reported the loss.
+    /// Saves the checkpoints, and deletes the files of unused copies.
     pub(super) async fn maintain(&self, status: watch::Receiver<ClusterStatus>) -> Infallible {
-        let mut was_unused = vec![false; self.slots.len()];
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let status = status.borrow().clone();
-            for (slot, shard) in self.slots.iter().zip(&status.shards) {
-                let copy = slot.latest.lock().upgrade();
-                // The open store holds the folder's lock during the write.
-                if let Some(_open) = copy.and_then(|copy| copy.opened().ok()) {
-                    // The next round tries again.
-                    drop(save_position(&slot.settings.path, shard.position).await);
-                }
-            }
-            let mut gateways = status.gateways.iter();
-            if gateways.any(|gateway| gateway.is_self && gateway.state == GatewayPhase::Leaving) {
-                continue;
-            }
-            for (slot, was_unused) in self.slots.iter().zip(&mut was_unused) {
-                let permit = slot.lock.try_acquire().ok();
-                let is_unused = permit.is_some() && slot.settings.path.exists();
-                if std::mem::replace(was_unused, is_unused) && is_unused {
+            self.save_checkpoints(&status).await;
+            for (index, slot) in self.slots.iter().enumerate() {
+                let is_unused =
+                    (status.borrow().shards.get(index)).is_some_and(|shard| shard.is_copy_unused);
+                if is_unused && let Ok(_permit) = slot.lock.try_acquire() {
                     // The next search tries again.
                     drop(tokio::fs::remove_dir_all(&slot.settings.path).await);
                 }
@@ -190,11 +148,12 @@ impl LocalCopies {
 }
 
 impl ShardStorage for LocalCopies {
-    fn open(&self, shard: usize) -> BoxFuture<'_, Result<OpenShard, ClusterError>> {
-        Box::pin(async move {
-            let log = open_log(&self.config, &self.cluster, LogPart::Shard(shard))?;
-            Ok((log, self.open_copy(shard).await.map_err(StoreError::Io)?))
-        })
+    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
+        open_log(&self.config, &self.cluster, LogPart::Shard(shard))
+    }
+
+    fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
+        Box::pin(async move { Ok(self.open_copy(shard).await.map_err(StoreError::Io)?) })
     }
 }
 
@@ -209,7 +168,7 @@ impl Slot {
     }
 }
 
-fn delete(folder: &Path) -> io::Result<()> {
+pub(super) fn delete(folder: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(folder) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),

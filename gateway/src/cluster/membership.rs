@@ -14,6 +14,7 @@ use weida_bridge::cluster::{PRIMARY_SHARD, ShardNetwork};
 use weida_bridge::metrics::DescriptorEncoder;
 use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
 
+use super::notes;
 use crate::monitor::{Alarm, ClusterView, GatewayState, GatewayView, Membership, ShardView, alarm};
 
 /// How long the log may be unavailable, or a shard without an owner, before it counts as an outage.
@@ -21,6 +22,8 @@ use crate::monitor::{Alarm, ClusterView, GatewayState, GatewayView, Membership, 
 const OUTAGE_DELAY: Duration = Duration::from_secs(10);
 
 const UNREACHABLE: &str = "cannot reach the owner; allow UDP between the gateways";
+
+const LOST: &str = "its stream has lost acknowledged records; run `weida-gateway cluster recover`";
 
 /// The metrics of a cluster, as one gateway sees it.
 pub(super) mod metrics {
@@ -49,6 +52,7 @@ impl From<&GatewayStatus> for GatewayView {
             },
             is_self: status.is_self,
             shards: status.shards.clone(),
+            problem: status.problem.clone(),
         }
     }
 }
@@ -62,7 +66,10 @@ impl From<&ShardStatus> for ShardView {
             is_local: status.is_local,
             position: status.position,
             lag: status.lag,
-            problem: status.problem.clone(),
+            problem: match status.is_lost {
+                true => Some(LOST.to_owned()),
+                false => status.problem.clone(),
+            },
         }
     }
 }
@@ -76,16 +83,18 @@ struct Member {
     network: Option<Arc<ShardNetwork>>,
     /// When each current outage was first sampled.
     outages: Mutex<BTreeMap<Outage, Instant>>,
-    /// Why the gateway is cut off from the cluster, once that has lasted for [`OUTAGE_DELAY`].
+    /// Why the gateway cannot serve clients, as of the last sample.
     cut_off: Mutex<Option<String>>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outage {
     OwnLogs,
     ShardLog(usize),
     NoOwner(usize),
     Unreachable(usize),
+    /// The code of an alarm, and the name of a gateway.
+    Gateway(&'static str, String),
 }
 
 impl Member {
@@ -111,6 +120,11 @@ impl Membership for Member {
             view
         };
         let shards: Vec<_> = (0..self.shards).map(shard).collect();
+        let gateway = |gateway| {
+            let mut view = GatewayView::from(gateway);
+            view.problem = view.problem.or_else(|| notes::difference(&status, gateway));
+            view
+        };
         let primary = shard(PRIMARY_SHARD);
         ClusterView {
             name: self.cluster.clone(),
@@ -123,7 +137,7 @@ impl Membership for Member {
             position: primary.position,
             lag: shards.iter().map(|shard| shard.lag).max().unwrap_or(0),
             problem: status.problem.clone(),
-            gateways: status.gateways.iter().map(GatewayView::from).collect(),
+            gateways: status.gateways.iter().map(gateway).collect(),
             shards,
         }
     }
@@ -166,10 +180,11 @@ impl Membership for Member {
         // A gateway that can still write one of its shards has a problem with single logs only.
         let works = |shard: &ShardStatus| shard.is_local && shard.problem.is_none();
         let is_connected = status.shards.iter().any(works);
-        let cut_off = problem.filter(|_| !is_connected).map(describe);
+        let mut cut_off = problem.filter(|_| !is_connected).map(describe);
         let log_alarm = |subject: &str, message| alarm("cluster_log_unavailable", subject, message);
         let mut alarms = Vec::from_iter(problem.map(|text| log_alarm("cluster", describe(text))));
         // A gateway that is cut off knows nothing about the shards.
+        let (mut unowned, mut unreachable) = (0, 0);
         for shard in status.shards.iter().filter(|_| cut_off.is_none()) {
             let subject = format!("shard {}", shard.index);
             if let Some(problem) = &shard.problem
@@ -177,13 +192,38 @@ impl Membership for Member {
             {
                 alarms.push(log_alarm(&subject, describe(problem)));
             }
-            if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
+            if shard.is_lost {
+                unowned += 1;
+                alarms.push(alarm("shard_lost", &subject, LOST.to_owned()));
+            } else if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
+                unowned += 1;
                 let message = "no gateway owns the shard; its clients and routes are waiting";
                 alarms.push(alarm("shard_unowned", &subject, message.to_owned()));
+            } else if self.is_unreachable(shard.index) {
+                let is_lasting = has_lasted(Outage::Unreachable(shard.index));
+                // An owner must not lose its own clients while another gateway is being replaced.
+                unreachable += usize::from(is_lasting || !is_connected);
+                let message = is_lasting.then(|| UNREACHABLE.to_owned());
+                alarms.extend(message.map(|text| alarm("shard_unreachable", &subject, text)));
             }
-            if self.is_unreachable(shard.index) && has_lasted(Outage::Unreachable(shard.index)) {
-                alarms.push(alarm("shard_unreachable", &subject, UNREACHABLE.to_owned()));
+        }
+        for gateway in &status.gateways {
+            let is_running = gateway.state == GatewayPhase::Active;
+            for (code, problem) in [
+                ("gateway_unreachable", gateway.problem.clone()),
+                ("configuration_differs", notes::difference(&status, gateway)),
+            ] {
+                let outage = || Outage::Gateway(code, gateway.name.clone());
+                let problem = problem.filter(|_| is_running && has_lasted(outage()));
+                alarms.extend(problem.map(|text| alarm(code, &gateway.name, text)));
             }
+        }
+        // If a shard is down for all gateways, a balancer gains nothing by avoiding this one.
+        if unowned + unreachable == self.shards || 2 * unreachable > self.shards {
+            let (down, all) = (unowned + unreachable, self.shards);
+            cut_off = Some(format!(
+                "{down} of {all} shards are unavailable from this gateway"
+            ));
         }
         *self.outages.lock() = current;
         *self.cut_off.lock() = cut_off;

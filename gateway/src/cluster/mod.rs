@@ -11,7 +11,8 @@
 //! | `membership` | This gateway's view of the cluster, with its alarms and metrics |
 //! | `admin`, `ban_sync` | Passes admin requests to their shard, and bans to every gateway |
 //! | `copies` | The local copies of the shards' stores |
-//! | `salvage` | Keeps the copy of a shard whose log has lost records |
+//! | `recovery` | `cluster recover`, which restores a log that has lost records from its copy |
+//! | `notes` | Compares the gateways' configurations, and shares their failed logins |
 //! | `labels` | The rows that tie a shard's store to its cluster |
 //! | `network`, `address` | The connections to other gateways |
 //! | `transfer` | `cluster import`, and the backup of several shards |
@@ -24,7 +25,8 @@ mod forward;
 mod labels;
 mod membership;
 mod network;
-mod salvage;
+mod notes;
+mod recovery;
 mod shards;
 mod states;
 mod transfer;
@@ -39,14 +41,17 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog, ShardNetwork};
+use weida_bridge::store::key_hash;
 use weida_cluster::{
     ClusterError, ClusterStatus, Coordinator, CoordinatorError, Profile, SHARDS_SETTING,
 };
 use weida_core::Fingerprint;
+use zeroize::Zeroizing;
 
 use self::copies::LocalCopies;
 pub use self::membership::metrics::ALL as METRICS;
 use self::network::Transport;
+pub(crate) use self::recovery::recover;
 use self::shards::OwnedShards;
 pub(crate) use self::transfer::{back_up, import};
 use crate::config::{ClusterConfig, Config};
@@ -79,7 +84,8 @@ struct ClusterTasks {
     coordinator: JoinSet<Result<(), CoordinatorError>>,
     leave: CancellationToken,
     copies: Arc<LocalCopies>,
-    transport: Option<Transport>,
+    status: watch::Receiver<ClusterStatus>,
+    transport: Transport,
     settings: ClusterConfig,
 }
 
@@ -121,15 +127,24 @@ async fn join(
 ) -> Result<(ClusterTasks, OwnedShards), RunError> {
     check_imported(cluster)?;
     let state = &resources.state;
-    let (status, observed) = watch::channel(ClusterStatus::default());
-    let count = cluster.shards.get();
-    let network = (count > 1).then(|| ShardNetwork::new(count));
-    let mut transport = None;
-    if let Some(network) = &network {
-        let addresses = address::choose(config, cluster).await;
-        let (identity, status) = (&resources.identity, observed.clone());
-        transport = Some(Transport::start(cluster, addresses, identity, network, status).await?);
-    }
+    let (status, observed) = watch::channel(ClusterStatus {
+        checkpoints: recovery::load(&recovery::file(config, cluster)),
+        ..ClusterStatus::default()
+    });
+    let (count, identity) = (cluster.shards.get(), &resources.identity);
+    // With one shard, the connections only reveal that a gateway has ended.
+    let (network, addresses) = (
+        ShardNetwork::new(count),
+        address::choose(config, cluster).await,
+    );
+    let transport =
+        Transport::start(cluster, addresses, identity, &network, observed.clone()).await?;
+    let network = (count > 1).then_some(network);
+    // The private key is the last block. The certificates may differ between the gateways.
+    let pem = Zeroizing::new(identity.to_pem().map_err(fatal)?);
+    let key = pem.rsplit("-----BEGIN").next().unwrap_or_default();
+    let secret = key_hash(&[b"login throttle", key.as_bytes()]);
+    state.bans().security().set_throttle_secret(secret);
 
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = format!("{} ({admin})", host.trim());
@@ -142,26 +157,35 @@ async fn join(
     );
     let mut profile = profile(config, cluster, name, state.fingerprint());
     profile.lock_id = data_dir.lock_id();
-    profile.address = transport
-        .as_ref()
-        .map(|transport| transport.address.clone());
-    match &profile.address {
-        Some(address) => info!(
+    let (name, address) = (&cluster.name, &transport.address);
+    profile.address = Some(address.clone());
+    match count {
+        1 => info!(
+            code = "CLU001",
+            cluster = name,
+            address,
+            "waiting as a standby"
+        ),
+        _ => info!(
             code = "CLU020",
-            cluster = cluster.name,
+            cluster = name,
             address,
             "joining the cluster"
         ),
-        None => info!(
-            code = "CLU001",
-            cluster = cluster.name,
-            "waiting as a standby"
-        ),
     }
-    let copies = LocalCopies::new(config, cluster, state.metrics()).await?;
+    let copies = LocalCopies::new(config, cluster, state.metrics());
+    let (own_notes, notes) = watch::channel(serde_json::Value::Null);
+    let exchange = notes::exchange(
+        Arc::clone(state),
+        cluster.broker.clone(),
+        observed.clone(),
+        own_notes,
+    );
     let coordinator = Coordinator {
         members_log: open_log(config, cluster, LogPart::Members)?,
         storage: Arc::<LocalCopies>::clone(&copies),
+        links: transport.links(),
+        notes,
         profile,
         shards: count,
         lease: cluster.lease.get(),
@@ -173,16 +197,17 @@ async fn join(
         coordinator: JoinSet::new(),
         leave: leave.clone(),
         copies: Arc::clone(&copies),
+        status: observed.clone(),
         transport,
         settings: cluster.clone(),
     };
     let running = Box::pin(coordinator.run(sender, leave.clone()));
     tasks.coordinator.spawn(async move {
-        let maintain = async { tokio::join!(copies.maintain(observed), copies.check_previous()).0 };
         tokio::select! {
             biased;
+            never = exchange => match never {},
             result = running => result,
-            never = maintain => match never {},
+            never = copies.maintain(observed) => match never {},
         }
     });
     let shards = OwnedShards::new(resources, network, sockets, owned, leave);
@@ -215,17 +240,15 @@ impl ClusterTasks {
             }
         };
         drop(serving);
-        if let Some(transport) = self.transport.filter(|_| result.is_ok()) {
-            transport.close().await;
+        if result.is_ok() {
+            self.transport.close().await;
         }
+        self.copies.save_checkpoints(&self.status).await;
         self.copies.close().await;
         let lost = match result {
             Ok(result) => return result,
             Err(lost) => lost,
         };
-        if let (Some(shard), ClusterError::Replaced) = (lost.shard, &lost.error) {
-            self.copies.keep_as_lost(shard).await;
-        }
         let mut error = RunError::from(lost.error);
         if let Some(shard) = lost.shard.filter(|_| self.settings.shards.get() > 1) {
             error.reason = format!("shard {shard}: {}", error.reason);

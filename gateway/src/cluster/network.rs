@@ -3,30 +3,37 @@
 //! A channel is one request, whose topic is `SHARD/SERVICE`. The reply confirms that the service
 //! exists, and the two payloads are the channel's two directions. Both ends prove that they have
 //! the cluster's key.
+//!
+//! Every gateway stays connected to all others, and reports these [`Links`] to the coordinator.
 
 use std::collections::HashMap;
 use std::fmt;
+use std::future::pending;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida::{
-    Binding, ClientTls, ErrorCode, Identity, IncomingRequest, Limits, ReconnectPolicy, Replier,
-    Requester, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
+    AcceptedConnection, AccessPolicy, Binding, ClientTls, DeniedAccess, ErrorCode, Identity,
+    IncomingRequest, Limits, PeerIdentity, ReconnectPolicy, Replier, Requester, Runtime,
+    RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 use weida_bridge::BoxFuture;
 use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
-use weida_cluster::{ClusterStatus, GatewayPhase};
+use weida_cluster::{ClusterStatus, GatewayPhase, Link, Links};
 
-use super::address::Addresses;
+use super::address::{Addresses, unspecified};
 use crate::config::ClusterConfig;
 use crate::process::{RunError, fatal};
 
@@ -49,6 +56,12 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 /// How long a gateway that stops waits for the delivery of its last bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The time between two datagrams that test whether a gateway's port is still open.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a port counts as closed after that was reported. Linux sends one report per second.
+const CLOSED_TIME: Duration = Duration::from_secs(2);
+
 /// This gateway's end of the network. Dropping it closes all connections.
 pub(super) struct Transport {
     /// The address at which other gateways reach this one.
@@ -68,10 +81,13 @@ struct Dialer {
     status: watch::Receiver<ClusterStatus>,
     /// The other gateways by address.
     peers: Mutex<HashMap<String, Arc<Peer>>>,
+    /// The parent of each [`Peer::removed`].
+    stopped: CancellationToken,
 }
 
 /// The connection to another gateway. Dropping it ends the channels that this gateway has opened.
 struct Peer {
+    address: String,
     url: String,
     runtime: Runtime,
     requester: Requester,
@@ -79,8 +95,20 @@ struct Peer {
     outage: tokio::sync::Mutex<Option<Outage>>,
     /// Set while an outage lasts that has been logged.
     is_unreachable: AtomicBool,
+    /// One for each IP address that the gateway had at the last connection.
+    probes: Mutex<Vec<PortProbe>>,
     removed: CancellationToken,
 }
+
+/// Detects a closed UDP port by ICMP (RFC 1122 §4.1.3.1). Unlike a timeout, this tells a process that
+/// has ended from one that is busy.
+struct PortProbe {
+    socket: UdpSocket,
+    closed_until: Instant,
+}
+
+/// Restricts each connection, as a weida listener does, until it has proved the cluster's key.
+struct KeyHolders;
 
 /// A series of failed attempts to connect.
 struct Outage {
@@ -104,7 +132,7 @@ impl Transport {
         let trust = Trust::pin(identity.fingerprint().map_err(fatal)?);
         let path = format!("/cluster/{}", cluster.name);
         let runtime = Runtime::new(config.clone()).map_err(fatal)?;
-        let listener = runtime.listener();
+        let listener = runtime.listener().with_access_policy(Arc::new(KeyHolders));
         let replier = listener.replier(&path).map_err(fatal)?;
         let tls = ServerTls::new(identity.clone()).require_client(trust.clone());
         let binding = listener.bind_quic(bind, tls).await.map_err(|error| {
@@ -120,11 +148,11 @@ impl Transport {
             path,
             status,
             peers: Mutex::default(),
+            stopped: CancellationToken::new(),
         });
         network.set_dialer(Arc::<Dialer>::clone(&dialer));
         let mut tasks = JoinSet::new();
         tasks.spawn(accept(replier, Arc::clone(network)));
-        tasks.spawn(warn_of_shared_address(dialer.status.clone()));
         tasks.spawn(Arc::clone(&dialer).disconnect_former_members());
         Ok(Self {
             address: advertise.to_string(),
@@ -135,8 +163,13 @@ impl Transport {
         })
     }
 
+    pub(super) fn links(&self) -> Arc<dyn Links> {
+        Arc::<Dialer>::clone(&self.dialer)
+    }
+
     /// Delivers the data of the channels that were shut down, and closes all connections.
     pub(super) async fn close(self) {
+        self.dialer.stopped.cancel();
         let peers = std::mem::take(&mut *self.dialer.peers.lock());
         let runtimes = peers.values().map(|peer| peer.runtime.clone());
         let runtimes = runtimes.chain([self.runtime.clone()]);
@@ -147,7 +180,42 @@ impl Transport {
 
 impl Drop for Transport {
     fn drop(&mut self) {
+        self.dialer.stopped.cancel();
         self.dialer.retain_peers(|_| false);
+    }
+}
+
+impl AccessPolicy for KeyHolders {
+    fn accept(&self, connection: AcceptedConnection) -> BoxFuture<'static, ()> {
+        connection.set_permitted(true);
+        Box::pin(pending())
+    }
+
+    fn is_visible(&self, _peer: Option<&PeerIdentity>, _path: &str) -> bool {
+        true
+    }
+
+    fn on_denied(&self, _denied: &DeniedAccess<'_>) {}
+}
+
+impl PortProbe {
+    fn new(address: SocketAddr) -> io::Result<Self> {
+        let socket = UdpSocket::bind((unspecified(address.ip()), 0))?;
+        socket.connect(address)?;
+        socket.set_nonblocking(true)?;
+        let closed_until = Instant::now();
+        Ok(Self {
+            socket,
+            closed_until,
+        })
+    }
+
+    /// Sends a byte, which QUIC ignores. The call fails if an earlier one was refused.
+    fn send(&mut self) {
+        if (self.socket.send(&[0])).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+        {
+            self.closed_until = Instant::now() + CLOSED_TIME;
+        }
     }
 }
 
@@ -169,29 +237,6 @@ fn runtime_config(lease: Duration) -> RuntimeConfig {
         max_connections_per_peer: defaults.max_connections,
         reconnect: ReconnectPolicy::never(),
         ..defaults
-    }
-}
-
-/// Warns if another gateway has this one's address. Connections to it would succeed, but end here.
-async fn warn_of_shared_address(mut status: watch::Receiver<ClusterStatus>) {
-    let mut address = None;
-    let is_shared = |status: &ClusterStatus| {
-        let mut gateways = status.gateways.iter();
-        let Some(own) = gateways.clone().find(|gateway| gateway.is_self) else {
-            return false;
-        };
-        address.clone_from(&own.address);
-        gateways.any(|other| {
-            other.state == GatewayPhase::Active
-                && other.address == own.address
-                && other.name != own.name
-        })
-    };
-    if status.wait_for(is_shared).await.is_ok() {
-        warn!(
-            code = "CLU021",
-            address, "another gateway has the same address; set `cluster.advertise` on each"
-        );
     }
 }
 
@@ -227,26 +272,31 @@ async fn confirm(mut request: IncomingRequest, permit: mpsc::OwnedPermit<Channel
 
 impl Dialer {
     /// Returns the gateway that owns `shard`, unless that is this one.
-    fn owner(&self, shard: usize) -> Option<(String, Arc<Peer>)> {
+    fn owner(&self, shard: usize) -> Option<Arc<Peer>> {
         let status = self.status.borrow();
         let shard = status.shards.get(shard).filter(|shard| !shard.is_local)?;
-        let address = shard.owner_address.clone()?;
+        Some(self.peer(shard.owner_address.as_ref()?))
+    }
+
+    fn peer(&self, address: &str) -> Arc<Peer> {
         let mut peers = self.peers.lock();
-        if !peers.contains_key(&address) {
+        let peer = peers.entry(address.to_owned()).or_insert_with(|| {
             // A runtime of its own can close the connection while channels still use it.
             let runtime = Runtime::with_handle(self.executor.clone(), self.config.clone());
-            let peer = Peer {
+            let peer = Arc::new(Peer {
+                address: address.to_owned(),
                 url: format!("weida://{address}{}", self.path),
                 requester: runtime.requester(self.tls.clone()),
                 runtime,
                 outage: tokio::sync::Mutex::default(),
                 is_unreachable: AtomicBool::new(false),
-                removed: CancellationToken::new(),
-            };
-            peers.insert(address.clone(), Arc::new(peer));
-        }
-        let peer = Arc::clone(peers.get(&address)?);
-        Some((address, peer))
+                probes: Mutex::default(),
+                removed: self.stopped.child_token(),
+            });
+            self.executor.spawn(Arc::clone(&peer).watch());
+            peer
+        });
+        Arc::clone(peer)
     }
 
     /// Ends the channels to a gateway as soon as it is silent and has lost its shards.
@@ -273,9 +323,9 @@ impl Dialer {
 impl ShardDialer for Dialer {
     fn dial<'a>(&'a self, shard: usize, service: &'a str) -> BoxFuture<'a, Option<Channel>> {
         Box::pin(async move {
-            let (address, peer) = self.owner(shard)?;
+            let peer = self.owner(shard)?;
             let dial = async {
-                peer.connect(&address).await?;
+                peer.connect().await?;
                 let channel = peer.open(format!("{shard}/{service}"));
                 timeout(DIAL_TIMEOUT, channel).await.ok()?.ok()
             };
@@ -284,7 +334,24 @@ impl ShardDialer for Dialer {
     }
 
     fn is_unreachable(&self, shard: usize) -> bool {
-        (self.owner(shard)).is_some_and(|(_, peer)| peer.is_unreachable.load(Ordering::Relaxed))
+        (self.owner(shard)).is_some_and(|peer| peer.is_unreachable.load(Ordering::Relaxed))
+    }
+}
+
+impl Links for Dialer {
+    fn link(&self, address: &str) -> Link {
+        let (peer, now) = (self.peer(address), Instant::now());
+        let closed_until = peer
+            .probes
+            .lock()
+            .iter()
+            .map(|probe| probe.closed_until)
+            .min();
+        match closed_until {
+            Some(until) if now < until => Link::Closed,
+            _ if peer.requester.peer_count() > 0 => Link::Up,
+            _ => Link::Down,
+        }
     }
 }
 
@@ -295,8 +362,27 @@ impl fmt::Debug for Dialer {
 }
 
 impl Peer {
+    /// Stays connected and probes the port, until the peer is removed.
+    async fn watch(self: Arc<Self>) {
+        let connect = async {
+            loop {
+                self.connect().await;
+                sleep(RECONNECT_DELAY).await;
+            }
+        };
+        let probe = async {
+            loop {
+                self.probes.lock().iter_mut().for_each(PortProbe::send);
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        let both = Box::pin(async { tokio::join!(connect, probe) });
+        self.removed.run_until_cancelled(both).await;
+    }
+
     /// Connects if necessary. Concurrent callers share one attempt.
-    async fn connect(&self, address: &str) -> Option<()> {
+    async fn connect(&self) -> Option<()> {
+        let address = self.address.as_str();
         let mut outage = self.outage.lock().await;
         if self.requester.peer_count() > 0 {
             return Some(());
@@ -310,6 +396,9 @@ impl Peer {
         let error = match timeout(DIAL_TIMEOUT, attempt).await {
             Ok(Ok(())) => {
                 *outage = None;
+                let found = timeout(DIAL_TIMEOUT, lookup_host(address)).await;
+                let probes = found.into_iter().flatten().flatten().map(PortProbe::new);
+                *self.probes.lock() = probes.collect::<Result<_, _>>().unwrap_or_default();
                 if self.is_unreachable.swap(false, Ordering::Relaxed) {
                     info!(code = "CLU022", address, "gateway is reachable again");
                 }

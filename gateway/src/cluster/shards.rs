@@ -25,7 +25,7 @@ use weida_bridge::cluster::{ClusterContext, PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_cluster::OwnedShard;
 
 use super::forward::ShardForwarder;
-use super::labels;
+use super::{ban_sync, labels};
 use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
 use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
 use crate::process::shards::{Placer, RunningShard, ShardEvent, Shards};
@@ -321,7 +321,7 @@ impl LocalShard {
         let storage = storage::load(config, Arc::clone(store), resources.failed.clone()).await;
         if index != PRIMARY_SHARD {
             let (lease, hand_over) = (cluster.lease.get(), &ownership.hand_over);
-            process.wait_for_bans(lease, hand_over).await;
+            process.wait_for_bans(&**store, lease, hand_over).await;
         }
         let state = process.new_shard(index);
         let added = process.add_shard(Arc::clone(&state), Arc::clone(store));
@@ -337,7 +337,13 @@ impl LocalShard {
             sockets,
             tolerates_failures: !is_startup,
         };
-        let topology = resources.start_topology(parts).await?;
+        let mut topology = resources.start_topology(parts).await?;
+        if index != PRIMARY_SHARD {
+            let bans = ban_sync::store(process.bans().watch_row(), Arc::clone(store));
+            topology.spawn_until_drain(|stop| async move {
+                stop.run_until_cancelled(bans).await;
+            });
+        }
         if is_alone {
             warn_unused_sockets(topology.unused_sockets());
         }

@@ -9,7 +9,7 @@ use tracing::warn;
 use weida_bridge::cluster::PRIMARY_SHARD;
 use weida_bridge::{Store, StoreError};
 
-use crate::monitor::GatewayState;
+use crate::monitor::{BANS_KEY, GatewayState};
 
 impl GatewayState {
     /// Returns the state for the topology of a shard. With one shard, that is `self`.
@@ -28,9 +28,18 @@ impl GatewayState {
         Arc::new(state)
     }
 
-    /// Waits until this gateway has the bans, before a shard other than 0 starts. The wait outlasts
-    /// a takeover of shard 0, and ends early if the shard must be handed over.
-    pub(crate) async fn wait_for_bans(&self, lease: Duration, hand_over: &CancellationToken) {
+    /// Waits until this gateway has the bans, before a shard other than 0 starts. Those in the
+    /// shard's `store` suffice. The wait outlasts a takeover of shard 0, and ends early if the shard
+    /// must be handed over.
+    pub(crate) async fn wait_for_bans(
+        &self,
+        store: &dyn Store,
+        lease: Duration,
+        hand_over: &CancellationToken,
+    ) {
+        if let Ok(Some(row)) = store.get(BANS_KEY).await {
+            self.bans().set_copy(row, false).await;
+        }
         let loaded = hand_over.run_until_cancelled(self.bans().loaded());
         if !matches!(timeout(lease + lease / 2, loaded).await, Ok(Some(_))) {
             warn!(

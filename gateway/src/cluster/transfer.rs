@@ -8,15 +8,17 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::cluster::LogPart;
+use weida_bridge::cluster::{LogPart, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{GatewayId, Store, StoreError};
-use weida_cluster::{Member, OpenShard, Owner, Profile, ShardStorage as _, clear, set_shard_count};
+use weida_cluster::{
+    Checkpoints, Member, Owner, Profile, ShardStorage as _, clear, set_shard_count,
+};
 
-use super::copies::LocalCopies;
+use super::copies::{LocalCopies, delete};
 use super::labels::{self, ID_KEY, SHARDS_KEY};
-use super::{LOG_SLACK, open_log, profile};
+use super::{LOG_SLACK, open_log, profile, recovery};
 use crate::config::{ClusterConfig, Config, StoreSettings, SyncMode};
 use crate::process::{DataDir, RunError, fatal, identity, storage_failure};
 use crate::storage;
@@ -30,7 +32,12 @@ const SHARDED_TABLES: &[u8] = b"BCFGIMQRSW";
 
 type Stores = Vec<Arc<dyn Store>>;
 
-fn member(cluster: &ClusterConfig, (log, copy): OpenShard, profile: Profile) -> Member {
+pub(super) fn member(
+    cluster: &ClusterConfig,
+    log: Arc<dyn ReplicatedLog>,
+    copy: Arc<dyn Store>,
+    profile: Profile,
+) -> Member {
     Member {
         log,
         copy,
@@ -68,7 +75,7 @@ pub(crate) async fn back_up(
     for shard in 0..shards {
         let log = open_log(config, cluster, LogPart::Shard(shard))?;
         let copy = open_store(config, partial(shard)).await?;
-        let member = member(cluster, (log, Arc::clone(&copy)), Profile::default());
+        let member = member(cluster, log, Arc::clone(&copy), Profile::default());
         member.catch_up().await?;
         is_used |= labels::check_backup(&*copy, shards).await?;
         rows += copy.stats().await.map_err(storage_failure)?.entries;
@@ -119,14 +126,31 @@ pub(crate) async fn import(
         sources.push(source);
     }
 
-    let copies = LocalCopies::new(config, cluster, &MetricsScope::default()).await?;
-    let profile = profile(config, cluster, "`cluster import`".into(), fingerprint);
+    // The local copies may be all that remains of the cluster's store.
+    let in_use =
+        || RunError::fatal("the cluster already has a store; add `--replace` to delete it".into());
+    let saved = recovery::file(config, cluster);
+    if !replace
+        && recovery::load(&saved)
+            .iter()
+            .any(|shard| *shard != Checkpoints::default())
+    {
+        return Err(in_use());
+    }
+    recovery::save(&saved, &[]).map_err(storage_failure)?;
+    delete(&config.store.path).map_err(storage_failure)?;
+    let copies = LocalCopies::new(config, cluster, &MetricsScope::default());
+    let mut profile = profile(config, cluster, "`cluster import`".into(), fingerprint);
+    if replace {
+        profile.generation = Checkpoints::default().next_generation();
+    }
     let (release, (sender, mut owned)) = (CancellationToken::new(), mpsc::channel(shards));
     let own = |shard| {
         let (sender, release, copies, profile) = (sender.clone(), &release, &copies, &profile);
         async move {
             let _release = release.drop_guard_ref();
-            let member = member(cluster, copies.open(shard).await?, profile.clone());
+            let (log, copy) = (copies.log(shard)?, copies.open(shard).await?);
+            let member = member(cluster, log, copy, profile.clone());
             let owner = take_over(member).await?;
             drop(sender.send((shard, owner.store())).await);
             Ok::<_, RunError>(owner.run(release.clone()).await?)
@@ -141,8 +165,7 @@ pub(crate) async fn import(
         targets.sort_by_key(|(shard, _)| *shard);
         let targets = Stores::from_iter(targets.into_iter().map(|(_, store)| store));
         if !replace && is_in_use(&targets).await.map_err(storage_failure)? {
-            let reason = "the cluster already has a store; add `--replace` to delete it";
-            return Err(RunError::fatal(reason.into()));
+            return Err(in_use());
         }
         let members = open_log(config, cluster, LogPart::Members)?;
         set_shard_count(members, shards).await?;
@@ -253,7 +276,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use tokio::time::Instant;
-    use weida_bridge::cluster::{LogError, ReplicatedLog};
+    use weida_bridge::cluster::LogError;
     use weida_bridge::{BoxFuture, MemoryStore};
 
     use super::*;
@@ -311,8 +334,8 @@ mod tests {
                 name: name.to_owned(),
                 ..Profile::default()
             };
-            let shard = (Arc::clone(&log), store(u64::MAX, &[]).await);
-            Box::pin(take_over(member(&cluster, shard, profile))).await
+            let copy = store(u64::MAX, &[]).await;
+            Box::pin(take_over(member(&cluster, Arc::clone(&log), copy, profile))).await
         };
         let (gateway, start) = (claim("first").await.unwrap(), Instant::now());
         let error = tokio::select! {

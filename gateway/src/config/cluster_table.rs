@@ -37,12 +37,13 @@ pub struct ClusterConfig {
     /// The number of servers that keep a copy of the store.
     #[serde(default = "default_replicas")]
     pub replicas: Count<1, 5>,
-    /// How long a gateway must be silent before others take over its shards. A gateway that cannot
-    /// write for three quarters of this time stops serving.
+    /// How long a gateway must be silent before others take over its shards, unless its machine
+    /// reports that its process has ended. A gateway that cannot write for three quarters of this
+    /// time stops serving.
     #[serde(default = "default_lease")]
     pub lease: Time<2000, 600_000>,
-    /// The UDP address on which this gateway accepts the others, if there are several shards. The
-    /// default is all local addresses, with the port of `advertise` or one that the system chooses.
+    /// The UDP address on which this gateway accepts the others. The default is all local
+    /// addresses, with the port of `advertise` or one that the system chooses.
     pub bind: Option<Parsed<SocketAddr>>,
     /// The host, and optionally the port, at which the other gateways reach this one. The default
     /// is the local IP address that reaches `broker`, with the bound port.

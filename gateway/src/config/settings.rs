@@ -140,8 +140,18 @@ impl Settings {
     /// Returns a short hash of the values, which ignores secrets and positions.
     #[must_use]
     pub fn hash(&self) -> String {
+        self.hash_of(|_| true)
+    }
+
+    /// Like [`hash`](Self::hash), for the values whose path is selected.
+    #[must_use]
+    pub fn hash_of(&self, is_selected: impl Fn(&str) -> bool) -> String {
         let mut hasher = Sha256::new();
-        for (path, setting) in self.by_path() {
+        for (path, setting) in self
+            .by_path()
+            .into_iter()
+            .filter(|(path, _)| is_selected(path))
+        {
             hasher.update(format!("{path}={}\n", setting.value));
         }
         let hex = format!("{:x}", hasher.finalize());

@@ -116,11 +116,13 @@ impl BanList {
         *self.location.lock() = Location::Moved;
     }
 
-    /// Activates the row of the gateway that has the store, unless that is this gateway.
-    pub(crate) async fn set_copy(&self, row: Bytes) {
+    /// Activates the row of the gateway that has the store, unless that is this gateway. A row that
+    /// may be outdated (not `is_current`) applies only if there is no other yet.
+    pub(crate) async fn set_copy(&self, row: Bytes, is_current: bool) {
         let mut state = self.state.lock().await;
         let has_store = matches!(*self.location.lock(), Location::Store(_));
-        if !has_store && self.row.borrow().as_ref() != Some(&row) {
+        let is_newer = (self.row.borrow().as_ref()).is_none_or(|known| is_current && *known != row);
+        if !has_store && is_newer {
             self.load(&mut state, row);
         }
     }

@@ -39,7 +39,7 @@ pub struct ClusterView {
 pub struct GatewayView {
     /// The gateway's host name and admin address.
     pub name: String,
-    /// The address at which other gateways reach it. There is none with one shard.
+    /// The address at which other gateways reach it.
     pub address: Option<String>,
     /// `joining`, `running`, `leaving` or `silent`.
     pub state: &'static str,
@@ -47,6 +47,9 @@ pub struct GatewayView {
     pub is_self: bool,
     /// The shards that it owns.
     pub shards: Vec<usize>,
+    /// Why it gets no shards, or how its configuration differs from that of the gateway that
+    /// responds.
+    pub problem: Option<String>,
 }
 
 /// A shard of the cluster.
@@ -64,8 +67,8 @@ pub struct ShardView {
     pub position: u64,
     /// The number of log records that the standby has not read yet.
     pub lag: u64,
-    /// Why the owner or the standby cannot use the shard's log at the moment, or that this gateway
-    /// cannot reach the owner.
+    /// Why the owner or the standby cannot use the shard's log at the moment, that the log has
+    /// lost records, or that this gateway cannot reach the owner.
     pub problem: Option<String>,
 }
 

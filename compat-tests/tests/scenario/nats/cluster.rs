@@ -1,7 +1,7 @@
 //! Gateway clusters on JetStream.
 //!
 //! `acceptance` runs three gateways, three NATS servers and HAProxy under load and faults.
-//! `operations` covers import, mismatched settings and compaction with a single server.
+//! `operations` covers import, mismatched settings, compaction and recovery with a single server.
 
 mod acceptance;
 mod client;

@@ -10,10 +10,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::MemoryStore;
 
 use super::gateway::Gateway;
 use super::{LEASE, MAX_GATEWAYS, MEMBERS, Site, World, key, member, value};
-use crate::{GatewayPhase, set_shard_count};
+use crate::{GatewayPhase, Link, Member, set_shard_count};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -125,11 +126,39 @@ impl Cluster {
         }
     }
 
+    /// Returns whether every gateway reports the shard as lost, and none serves it.
+    fn is_lost(&self, shard: usize) -> bool {
+        let mut gateways = self.gateways.values();
+        self.owners()[shard].is_none()
+            && gateways.all(|gateway| gateway.status.borrow().shards[shard].is_lost)
+    }
+
+    /// Restores a shard on the gateway with the latest copy, or else on one without a copy.
+    async fn restore(&self, shard: usize, has_copy: bool) -> bool {
+        let gateways = self.gateways.iter();
+        let saved =
+            gateways.map(|(index, gateway)| (*index, gateway.status.borrow().checkpoints[shard]));
+        let (index, mut checkpoints) = saved.max_by_key(|(_, saved)| saved.copy).unwrap();
+        assert_eq!(checkpoints.copy, Some(checkpoints.known));
+        let mut member = Member {
+            log: self.site(index).log(shard),
+            ..member(&self.world, index)
+        };
+        if has_copy {
+            member.copy =
+                Arc::<MemoryStore>::clone(&self.world.lock().shards[shard].latest_copies[&index]);
+        } else {
+            checkpoints.copy = None;
+            self.world.lock().shards[shard].acknowledged.0 = 0;
+        }
+        member.restore(checkpoints).await.unwrap()
+    }
+
     async fn inject_fault(&mut self, rng: &mut StdRng, gateways: usize) {
         let (owner, other) = (self.owners()[0], rng.random_range(0..gateways));
         let index = owner.filter(|_| rng.random_bool(0.5)).unwrap_or(other);
         let until = Instant::now() + Duration::from_millis(rng.random_range(500..35_000));
-        match rng.random_range(0..8) {
+        match rng.random_range(0..10) {
             0 => (self.world.lock().logs.iter_mut()).for_each(|log| log.down_until = until),
             1 => {
                 let log = [0, self.shards - 1, MEMBERS][rng.random_range(0..3)];
@@ -143,6 +172,15 @@ impl Cluster {
             4 => {
                 let log = &mut self.world.lock().logs[MEMBERS];
                 log.truncate([1, log.end.div_ceil(2)][rng.random_range(0..2)]);
+            }
+            8 => self
+                .world
+                .lock()
+                .block(index, rng.random(), Link::Down, until),
+            9 => {
+                let world = &mut *self.world.lock();
+                world.block(index, true, Link::Down, until);
+                world.cut_until[index] = until;
             }
             fault => {
                 if let Some(gateway) = self.gateways.get(&index).filter(|_| fault == 5) {
@@ -182,7 +220,7 @@ async fn simulate(seed: u64) {
     cluster.expect_owners_by(at + 2 * SECOND).await;
     sleep(Duration::from_millis(rng.random_range(0..3000))).await;
     cluster.kill(cluster.owners()[0].unwrap()).await;
-    cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
+    cluster.expect_owners_by(Instant::now() + 8 * SECOND).await;
     for index in 0..gateways {
         cluster.kill(index).await;
     }
@@ -232,8 +270,80 @@ async fn new_gateway_takes_only_its_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shards_are_owned_within_25_s_when_their_standbys_are_killed_too() {
+async fn shards_of_a_killed_gateway_are_owned_within_4_s() {
+    for (shards, gateways, delay) in [(1, 2, 0), (4, 2, 700), (6, 3, 1400)] {
+        let mut cluster = Cluster::settled(shards, gateways).await;
+        sleep(Duration::from_millis(delay)).await;
+        cluster.kill(cluster.owners()[0].unwrap()).await;
+        cluster.expect_owners_by(Instant::now() + 4 * SECOND).await;
+        cluster.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_is_paused_or_cut_off_keeps_its_shards_for_the_lease() {
+    let cluster = Cluster::settled(6, 3).await;
+    for is_paused in [true, false] {
+        let (takeovers, until) = (cluster.work().0, Instant::now() + LEASE / 2);
+        cluster.world.lock().block(0, true, Link::Down, until);
+        match is_paused {
+            true => cluster.world.lock().paused_until[0] = until,
+            false => cluster.world.lock().cut_until[0] = until,
+        }
+        cluster.settle().await;
+        assert_eq!(cluster.work().0, takeovers);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitioned_gateways_do_not_take_each_others_shards() {
+    for link in [Link::Down, Link::Closed] {
+        let cluster = Cluster::settled(4, 2).await;
+        let (takeovers, until) = (cluster.work().0, Instant::now() + 5 * LEASE);
+        cluster.world.lock().block(0, true, link, until);
+        sleep(5 * LEASE).await;
+        cluster.settle().await;
+        assert_eq!(cluster.work().0, takeovers);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_gateway_gets_no_shards_and_says_why() {
+    for (gateways, both_ways) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut cluster = Cluster::settled(6, gateways).await;
+        let (takeovers, until) = (cluster.work().0, Instant::now() + 5 * LEASE);
+        cluster.world.lock().block(3, both_ways, Link::Down, until);
+        cluster.start(3);
+        sleep(5 * LEASE - SECOND).await;
+        assert_eq!(cluster.work().0, takeovers);
+        for gateway in cluster.gateways.values() {
+            let new = gateway.status.borrow().gateways[gateways].clone();
+            assert!(new.problem.unwrap().contains("cannot reach 3 at address 3"));
+            assert_eq!(new.notes, 3);
+        }
+        cluster.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_stays_cut_off_from_the_majority_hands_over_its_shards() {
+    let cluster = Cluster::settled(6, 3).await;
+    let (owners, until) = (cluster.owners(), Instant::now() + 3 * LEASE);
+    cluster.world.lock().block(0, true, Link::Down, until);
+    sleep(LEASE - SECOND).await;
+    assert_eq!(cluster.owners(), owners);
+    sleep(2 * LEASE).await;
+    assert!(cluster.is_owned() && !cluster.owners().contains(&Some(0)));
+    cluster.settle().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_are_owned_within_25_s_when_two_machines_fail() {
     let mut cluster = Cluster::settled(6, 3).await;
+    for index in [0, 1] {
+        let until = Instant::now() + 10 * LEASE;
+        cluster.world.lock().block(index, false, Link::Down, until);
+    }
     cluster.kill(0).await;
     cluster.kill(1).await;
     cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
@@ -257,6 +367,8 @@ async fn another_gateway_takes_over_and_keeps_the_shard_if_the_disk_of_its_stand
         let copy = world.shards[shard].latest_copies.get(&hanging);
         copy.inspect(|copy| copy.hold_commits());
     }
+    // The standby is stuck only once it has had something to write.
+    sleep(2 * SECOND).await;
     cluster.kill(killed).await;
     cluster.expect_owners_by(Instant::now() + 4 * LEASE).await;
     for _ in 0..10 {
@@ -301,18 +413,71 @@ async fn shard_is_owned_again_when_its_target_dies_during_the_handover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gateway_whose_follower_fails_releases_its_shards() {
-    let mut cluster = Cluster::settled(2, 2).await;
-    let [Some(kept), Some(lost)] = cluster.owners()[..] else {
-        panic!("a shard has no owner");
-    };
-    cluster.kill(lost).await;
-    let takeovers = cluster.world.lock().shards[0].takeovers;
-    cluster.world.lock().shards[1].acknowledged = (0, 0);
-    cluster.world.lock().logs[1].truncate(1);
-    sleep(LEASE / 2).await;
-    assert_eq!(cluster.owners(), [Some(kept); 2]);
-    assert_eq!(cluster.world.lock().shards[0].takeovers, takeovers + 1);
+async fn shard_with_a_damaged_log_has_no_owner_until_it_is_restored() {
+    for damage in ["deleted", "shortened", "purged"] {
+        let mut cluster = Cluster::settled(3, 3).await;
+        {
+            let log = &mut cluster.world.lock().logs[1];
+            match damage {
+                "deleted" => log.truncate(1),
+                "shortened" => log.truncate(log.end - 10),
+                _ => log.records.clear(),
+            }
+        }
+        // An owner keeps serving from its copy while it can append.
+        if damage == "purged" {
+            let owner = cluster.owners()[1].unwrap();
+            cluster.drain(owner).await;
+            cluster.start(owner);
+        }
+        sleep(LEASE).await;
+        // The new gateway has never seen the log.
+        cluster.start(3);
+        for index in 0..3 {
+            cluster.kill(index).await;
+            cluster.start(index);
+            sleep(3 * LEASE).await;
+            let owners = cluster.owners();
+            assert!(cluster.is_lost(1), "{damage}: {owners:?}");
+            assert!(owners[0].is_some() && owners[2].is_some());
+        }
+        assert!(cluster.restore(1, true).await);
+        cluster.expect_owners_by(Instant::now() + 5 * SECOND).await;
+        cluster.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn accepted_loss_is_not_reported_again_by_a_gateway_that_was_stopped() {
+    for is_deleted in [true, false] {
+        let mut cluster = Cluster::settled(1, 2).await;
+        cluster.drain(0).await;
+        cluster.settle().await;
+        let end = cluster.world.lock().logs[0].end - 5;
+        cluster.world.lock().logs[0].truncate(if is_deleted { 1 } else { end });
+        cluster.world.lock().logs[MEMBERS].truncate(1);
+        sleep(LEASE).await;
+        assert!(cluster.is_lost(0));
+        // What remains of the log is better than nothing.
+        assert_eq!(cluster.restore(0, false).await, is_deleted);
+        cluster.start(0);
+        cluster.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_gateway_stops_serving_an_empty_log_when_one_with_a_copy_returns() {
+    let mut cluster = Cluster::settled(1, 1).await;
+    cluster.drain(0).await;
+    (cluster.world.lock().logs.iter_mut()).for_each(|log| log.truncate(1));
+    cluster.world.lock().shards[0].acknowledged = (0, 0);
+    cluster.start(1);
+    // The new log grows beyond the old one, and is compacted.
+    sleep(5 * LEASE).await;
+    let copies = cluster.work().1;
+    cluster.start(0);
+    sleep(LEASE).await;
+    assert!(cluster.is_lost(0) && cluster.work().1 == copies);
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,6 +17,7 @@ use crate::{ClusterError, ClusterStatus, Coordinator, OwnedShard};
 
 /// A running gateway. Like a real one, it starts again when it has been fenced.
 pub(super) struct Gateway {
+    site: Site,
     task: JoinSet<Result<(), ClusterError>>,
     pub(super) leave: CancellationToken,
     pub(super) status: watch::Receiver<ClusterStatus>,
@@ -32,9 +33,21 @@ impl Drop for Serving {
     }
 }
 
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        let (world, index) = (&mut *self.site.world.lock(), self.site.gateway);
+        world.running.remove(&index);
+        world.disks[index].clone_from(&self.status.borrow().checkpoints);
+    }
+}
+
 impl Gateway {
     pub(super) fn start(site: &Site, shards: usize, setting: &'static str) -> Self {
-        let (sender, status) = watch::channel(ClusterStatus::default());
+        site.world.lock().running.insert(site.gateway);
+        let (sender, status) = watch::channel(ClusterStatus {
+            checkpoints: site.world.lock().disks[site.gateway].clone(),
+            ..ClusterStatus::default()
+        });
         let (mut task, leave) = (JoinSet::new(), CancellationToken::new());
         let (own_site, own_leave) = (site.clone(), leave.clone());
         task.spawn(pausable(site, async move {
@@ -42,6 +55,8 @@ impl Gateway {
                 let coordinator = Coordinator {
                     members_log: own_site.log(MEMBERS),
                     storage: Arc::new(own_site.clone()),
+                    links: Arc::new(own_site.clone()),
+                    notes: watch::channel(own_site.gateway.into()).1,
                     profile: own_site.profile(setting),
                     shards,
                     lease: LEASE,
@@ -55,6 +70,7 @@ impl Gateway {
             }
         }));
         Self {
+            site: site.clone(),
             task,
             leave,
             status,

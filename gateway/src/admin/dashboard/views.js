@@ -127,6 +127,7 @@ export function cluster() {
           ["Address", (gateway) => code(gateway.address)],
           ["State", (gateway) => stateLabel(GATEWAY_ICONS[gateway.state], gateway.state)],
           ["Shards", (gateway) => gateway.shards.join(", ") || "none", "text"],
+          ["Problem", (gateway) => gateway.problem, "text"],
         ],
         "This gateway has not joined the cluster yet.",
       ),

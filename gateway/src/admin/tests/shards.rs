@@ -28,6 +28,7 @@ fn cluster_status(own_name: &str) -> ClusterStatus {
         is_self: name == own_name,
         state: GatewayPhase::Active,
         shards: vec![shard],
+        ..GatewayStatus::default()
     };
     let shard = |(index, owner): (usize, Option<&str>)| ShardStatus {
         index,
@@ -36,8 +37,7 @@ fn cluster_status(own_name: &str) -> ClusterStatus {
         is_local: owner == Some(own_name),
         standby: None,
         position: 7,
-        lag: 0,
-        problem: None,
+        ..ShardStatus::default()
     };
     ClusterStatus {
         has_joined: true,
@@ -235,6 +235,7 @@ async fn owner_that_stays_unreachable_raises_an_alarm() {
     };
     assert!(unreachable_after(0).is_empty() && unreachable_after(9).is_empty());
     assert_eq!(unreachable_after(10), ["shard 1"]);
+    assert_eq!(state.readiness_checks()[0], ("cluster", None));
 }
 
 #[tokio::test]
@@ -268,6 +269,36 @@ async fn gateway_without_shards_is_ready_until_it_is_cut_off() {
     }
     b.status.send_modify(|status| status.has_joined = false);
     assert_eq!(b.get("/readyz").0, 503);
+}
+
+#[tokio::test]
+async fn gateway_is_not_ready_when_all_shards_are_lost() {
+    let (a, _b) = two_gateways().await;
+    for (shard, code) in [(0, 200), (1, 200), (2, 503)] {
+        (a.status).send_modify(|status| status.shards[shard].is_lost = true);
+        a.state.sample(Instant::now());
+        assert_eq!(a.get("/readyz").0, code);
+        let alarms = a.state.monitor().alarms();
+        assert!(alarms.len() == shard + 1 && alarms[shard].code == "shard_lost");
+    }
+}
+
+#[tokio::test]
+async fn pause_without_a_shard_applies_to_all_and_fails_if_one_is_missing() {
+    let (a, b) = two_gateways().await;
+    assert_eq!(
+        a.call("operate", "POST", "/api/v1/routes/up:resume", "").0,
+        503
+    );
+    b.add_shard(2, new_store()).await;
+    assert_eq!(
+        a.call("operate", "POST", "/api/v1/routes/up:pause", "").0,
+        200
+    );
+    for shard in 0..3 {
+        let path = format!("/api/v1/routes/up?shard={shard}");
+        assert_eq!(a.get(&path).1["state"], "paused");
+    }
 }
 
 #[tokio::test]
@@ -318,7 +349,7 @@ async fn bans_reach_every_gateway_and_outlast_the_owner() {
 
     let late = Gateway::start("c", &network);
     late.state
-        .wait_for_bans(LEASE, &CancellationToken::new())
+        .wait_for_bans(&*new_store(), LEASE, &CancellationToken::new())
         .await;
     assert!(late.is_banned("eve"));
 
@@ -337,7 +368,7 @@ async fn shard_waits_for_the_bans_during_a_takeover_of_shard_0() {
     let (state, hand_over) = (state(), CancellationToken::new());
     let waited = async |hand_over| {
         let start = Instant::now();
-        state.wait_for_bans(LEASE, hand_over).await;
+        state.wait_for_bans(&*new_store(), LEASE, hand_over).await;
         start.elapsed().as_secs()
     };
     assert_eq!(waited(&hand_over).await, 30);
@@ -346,7 +377,7 @@ async fn shard_waits_for_the_bans_during_a_takeover_of_shard_0() {
     assert_eq!(waited(&cancelled).await, 0);
     let take_over = async {
         sleep(LEASE).await;
-        state.bans().set_copy("[]".into()).await;
+        state.bans().set_copy("[]".into(), true).await;
     };
     assert_eq!(tokio::join!(waited(&hand_over), take_over).0, 20);
     assert_eq!(waited(&hand_over).await, 0);

@@ -1,7 +1,7 @@
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida_bridge::cluster::ServiceListener;
-use weida_cluster::{GatewayStatus, ShardStatus};
+use weida_cluster::ShardStatus;
 
 use super::*;
 
@@ -117,6 +117,26 @@ async fn channels_end_when_their_gateway_is_no_longer_a_member() {
 }
 
 #[tokio::test]
+async fn port_counts_as_closed_only_after_its_gateway_has_responded() {
+    let (client, owner, service) = pair().await;
+    let (links, address) = (client.transport.links(), owner.transport.address.clone());
+    let never_bound = "127.0.0.1:1";
+    let wait_for = async |expected| {
+        let deadline = Instant::now() + 30 * QUIET_TIME;
+        while links.link(&address) != expected {
+            assert!(Instant::now() < deadline && links.link(never_bound) == Link::Down);
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    wait_for(Link::Up).await;
+    sleep(5 * PROBE_INTERVAL).await;
+    assert_eq!(links.link(&address), Link::Up);
+    drop(service);
+    owner.transport.close().await;
+    wait_for(Link::Closed).await;
+}
+
+#[tokio::test]
 async fn both_ends_must_have_the_key_of_the_cluster() {
     let (client, owner, mut service) = pair().await;
     let other_key = Identity::generate().unwrap();
@@ -127,7 +147,7 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
     while !client.network.is_unreachable(0) {
         assert!(Instant::now() < deadline);
         assert!(client.dial("a/service").await.is_none());
-        tokio::time::sleep(RECONNECT_DELAY).await;
+        sleep(RECONNECT_DELAY).await;
     }
 
     let trust = owner.transport.dialer.tls.trust.clone();
@@ -138,30 +158,4 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
         requester.connect(&url).await.unwrap_err();
     }
     assert!(service.recv().now_or_never().is_none());
-}
-
-#[test]
-fn only_another_running_gateway_with_the_same_address_is_reported() {
-    let gateway = |name: &str, address: &str, state, is_self| GatewayStatus {
-        name: name.to_owned(),
-        address: Some(address.to_owned()),
-        is_self,
-        state,
-        shards: Vec::new(),
-    };
-    let (active, silent) = (GatewayPhase::Active, GatewayPhase::Silent);
-    for (other, is_reported) in [
-        (gateway("b", "host:1", active, false), true),
-        (gateway("b", "host:2", active, false), false),
-        (gateway("b", "host:1", silent, false), false),
-        // This gateway before a restart.
-        (gateway("a", "host:1", active, false), false),
-    ] {
-        let (_sender, status) = watch::channel(ClusterStatus {
-            gateways: vec![gateway("a", "host:1", active, true), other],
-            ..ClusterStatus::default()
-        });
-        let warned = warn_of_shared_address(status).now_or_never();
-        assert_eq!(warned.is_some(), is_reported);
-    }
 }

@@ -84,14 +84,18 @@ async fn shard_that_is_handed_over_leaves_nothing_behind() {
     let (config, metrics) = (load_config(folder.path(), FILE), MetricsScope::default());
     let resources = create_resources(&config, metrics.clone(), CancellationToken::new());
     let (resources, network) = (Arc::new(resources.unwrap()), ShardNetwork::new(2));
+    let unused = ShardStatus {
+        is_copy_unused: true,
+        ..ShardStatus::default()
+    };
     let (_status, observed) = watch::channel(ClusterStatus {
-        shards: vec![ShardStatus::default(); 2],
+        shards: vec![unused; 2],
         ..ClusterStatus::default()
     });
     let (process, network) = (Arc::clone(&resources.state), Some(network));
     process.join_cluster("plant", "gateway", 2, observed.clone(), network.clone());
     let cluster = config.cluster.as_ref().unwrap();
-    let copies = LocalCopies::new(&config, cluster, &metrics).await.unwrap();
+    let copies = LocalCopies::new(&config, cluster, &metrics);
     let ((sender, owned), leave) = (mpsc::channel(2), CancellationToken::new());
     let mut shards = OwnedShards::new(resources, network, Sockets::default(), owned, leave);
     let _front = shards.start_front(&config).await.unwrap();
@@ -105,10 +109,7 @@ async fn shard_that_is_handed_over_leaves_nothing_behind() {
     for epoch in 1..=3 {
         let (hand_over, mut stores, mut released) = (CancellationToken::new(), vec![], vec![]);
         for index in 0..2 {
-            let (store, release) = (
-                copies.open(index).await.unwrap().1,
-                CancellationToken::new(),
-            );
+            let (store, release) = (copies.open(index).await.unwrap(), CancellationToken::new());
             stores.push(Arc::downgrade(&store));
             released.push(release.clone());
             let shard = OwnedShard {

@@ -1,4 +1,4 @@
-//! Import, mismatched settings and compaction, with a single NATS server.
+//! Import, mismatched settings, compaction, failover and a lost stream, with a single NATS server.
 
 use std::io;
 use std::os::unix::fs::chown;
@@ -81,6 +81,13 @@ subscribe = ["#"]
         let arguments = [&["--config", config.to_str().unwrap()], arguments].concat();
         let (code, out, err) = run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
         (code == Some(0), out + &err)
+    }
+
+    /// Waits until the output of a command contains `text`.
+    async fn expect(&self, arguments: &[&str], text: &str) {
+        let contains = || async { self.command(arguments).await.1.find(text) };
+        let found = eventually_some(contains, RECOVERY_TIMEOUT).await;
+        assert!(found.is_some(), "{:?}", self.command(arguments).await);
     }
 
     async fn status(&self) -> Value {
@@ -350,4 +357,71 @@ async fn import_spreads_sessions_and_retained_messages_over_the_shards() {
     second.configure(&key, &servers, &cluster(SHARDS + 1));
     let (is_ok, output) = second.command(&["run"]).await;
     assert!(!is_ok && output.contains("shards"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams() {
+    const TABLES: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = 2\n\
+        bind = '127.0.0.1:0'\n[[route]]\nname = 'jobs'\nto = { broker = 'nats', subject = 'jobs' }\n\
+        from = { listener = 'devices', topic = 'jobs/#' }";
+    const STATUS: &[&str] = &["cluster", "status"];
+    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let (first, second) = (Site::new(), Site::new());
+    let key = first.folder.path().join("key");
+    first.configure(&key, &servers, TABLES);
+    second.configure(&key, &servers, &TABLES.replace("jobs/#", "tasks/#"));
+    let _survivor = first.start("LIF001").await;
+    let mut victim = second.start("CLU002").await;
+    first.expect(STATUS, "in [[route]]; make them equal").await;
+    second.configure(&key, &servers, TABLES);
+    assert!(second.command(&["reload"]).await.0);
+    let is_settled = || async {
+        let cluster = &first.status().await["cluster"];
+        let gateways = cluster["gateways"].as_array()?;
+        let is_fine =
+            |gateway: &Value| gateway["problem"].is_null() && gateway["shards"] != json!([]);
+        gateways.iter().all(is_fine).then_some(())
+    };
+    assert!(eventually_some(is_settled, TIMEOUT).await.is_some());
+    Client::subscribe_offline(first.mqtt).await;
+    let mut device = Client::connect(first.mqtt, "device").await;
+    device
+        .request(&publish("plant/1", 1, b"kept"))
+        .await
+        .unwrap();
+    first.expect(&["routes", "pause", "jobs"], "paused").await;
+    assert!(first.command(&["bans", "add", "client-id:thief"]).await.0);
+    let assert_is_paused = async || {
+        for shard in ["0", "1"] {
+            let show = ["routes", "show", "jobs", "--shard", shard];
+            first.expect(&show, r#""state": "paused""#).await;
+        }
+    };
+
+    victim.kill().unwrap();
+    let killed_at = Instant::now();
+    assert_is_paused().await;
+    // The lease would end 18 to 20 s after the kill.
+    assert!(killed_at.elapsed() < Duration::from_secs(17));
+
+    // The gateway restarts when it loses its shards, and must not read this edit then.
+    first.configure(&key, &servers, &format!("{TABLES}\ntyping = 'mistake'"));
+    assert!(!first.command(&["reload"]).await.0);
+    let nats = NatsClient::connect(&servers[0]).await;
+    for stream in ["MEMBERS", "CLUSTER", "SHARD_1"] {
+        let delete = format!("STREAM.DELETE.WEIDA_{stream}_plant");
+        assert_eq!(nats.api_request(&delete, json!({})).await["success"], true);
+    }
+    first
+        .expect(&["status"], "2 of 2 shards are unavailable")
+        .await;
+    first.expect(STATUS, "cluster recover").await;
+
+    first.configure(&key, &servers, TABLES);
+    let (is_ok, output) = first.command(&["cluster", "recover"]).await;
+    assert!(is_ok && output.contains("shard 1 was restored"), "{output}");
+    let mut reader = Client::connect(first.mqtt, "reader").await;
+    assert_eq!(reader.next_message().await.unwrap(), b"kept");
+    assert_is_paused().await;
+    first.expect(&["bans"], "thief").await;
 }
