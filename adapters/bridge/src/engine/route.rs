@@ -612,6 +612,20 @@ mod tests {
             assert_eq!(name.ok().as_deref(), expected, "{template}");
             assert!(route.render(&route.topic, &envelope).is_ok(), "as a key");
         }
+        envelope.topic = Topic::new(&MQTT, "a");
+        for (template, to, is_forwarded, expected) in [
+            ("/d/{rest}/state", &PATHS, true, None),
+            ("/d/{rest}", &PATHS, false, None),
+            ("/d/{rest}", &PATHS, true, Some("/d")),
+            ("d/{rest}/state", &MQTT, false, None),
+            ("{rest}.state", &WEIDA, false, None),
+            ("d/{rest}", &MQTT, false, Some("d")),
+        ] {
+            let mut route = route(&MQTT, "a/#", template, to);
+            route.topic = route.topic.keep_trailing_slash(is_forwarded);
+            let name = route.destination_name(&envelope, &ReservedNames::NONE);
+            assert_eq!(name.ok().as_deref(), expected, "{template}");
+        }
         envelope.topic = Topic::new(&MQTT, "a//b/");
         for (keep, expected) in [(true, "/a/%%/b/"), (false, "/a/%%/b/%%")] {
             let mut route = route(&MQTT, "#", "/{topic}", &PATHS);

@@ -240,14 +240,16 @@ impl Template {
         let mut out = String::with_capacity(self.text.len() + captures.name.len());
         let mut segments = 0usize;
         let mut decoded = String::new();
-        for segment in &self.segments {
+        for (at, segment) in self.segments.iter().enumerate() {
             match segment {
                 Segment::Topic => self.push_all(captures, captures.name, &mut out, &mut segments),
-                Segment::Rest => {
-                    if let Some(rest) = captures.rest()? {
-                        self.push_all(captures, rest, &mut out, &mut segments);
+                Segment::Rest => match captures.rest()? {
+                    Some(rest) => self.push_all(captures, rest, &mut out, &mut segments),
+                    None if captures.is_destination && self.needs_rest(at) => {
+                        return Err(NameError::EmptyValue);
                     }
-                }
+                    None => {}
+                },
                 Segment::Parts(parts) => {
                     decoded.clear();
                     for part in parts {
@@ -286,6 +288,12 @@ impl Template {
         }
         limits.check_result(&out)?;
         Ok(out)
+    }
+
+    /// Returns whether the `{rest}` at index `at` must have a level. It may have none at the end of
+    /// a topic or of a forwarded path, which maps the root of one tree to that of another.
+    const fn needs_rest(&self, at: usize) -> bool {
+        at + 1 < self.segments.len() || self.syntax.is_http_path && !self.keeps_trailing_slash
     }
 
     /// Returns whether `part` must not leave a segment empty. An empty level of the source's topic
