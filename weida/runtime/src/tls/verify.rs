@@ -107,6 +107,7 @@ impl ServerCertVerifier for ServerVerifier {
         let presented = fingerprint_of(end_entity)?;
         match self.check_trust(presented, end_entity, intermediates, server_name, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
+            Err(error) if is_unsupported(&error) => Err(unsupported_signature(presented)),
             Err(error) => {
                 // Each verifier handles one handshake, so the key is not set yet.
                 let _: Result<(), Fingerprint> = self.rejected.set(presented);
@@ -256,7 +257,10 @@ impl ClientCertVerifier for ClientVerifier {
         }
         match &trust.anchors {
             None => Err(untrusted()),
-            Some(anchors) => anchors.verify_client_cert(end_entity, intermediates, now),
+            Some(anchors) => match anchors.verify_client_cert(end_entity, intermediates, now) {
+                Err(error) if is_unsupported(&error) => Err(unsupported_signature(presented)),
+                result => result,
+            },
         }
     }
 
@@ -292,6 +296,24 @@ fn untrusted() -> rustls::Error {
     rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
+const fn is_unsupported(error: &rustls::Error) -> bool {
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+        )
+    )
+}
+
+/// Returns an error whose text reaches both sides of the handshake.
+fn unsupported_signature(presented: Fingerprint) -> rustls::Error {
+    rustls::Error::General(format!(
+        "the CA signs with an algorithm that weida does not support, such as ECDSA with SHA-512 \
+         or P-521; use another CA, or trust the key {presented}"
+    ))
+}
+
 fn verify_signature(
     message: &[u8],
     cert: &CertificateDer<'_>,
@@ -325,4 +347,35 @@ fn load_anchors(anchors: &[Pem]) -> Result<Arc<RootCertStore>> {
         }
     }
     Ok(Arc::new(roots))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The file has a certificate for `localhost`, and then its CA.
+    #[test]
+    fn unsupported_signature_is_explained_with_the_key_to_pin() {
+        let chain = CertificateDer::pem_slice_iter(include_bytes!("p521-sha512.pem"));
+        let (chain, mut roots) = (Vec::from_iter(chain.flatten()), RootCertStore::empty());
+        roots.add(chain[1].clone()).unwrap();
+        let anchors =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(provider()));
+        let mut verifier = ServerVerifier {
+            address_key: None,
+            previous_key: None,
+            pins: Vec::new(),
+            anchors: anchors.build().ok(),
+            rejected: OnceLock::new(),
+        };
+        let verify = |verifier: &ServerVerifier| {
+            let host = "localhost".try_into().unwrap();
+            verifier.verify_server_cert(&chain[0], &[], &host, &[], UnixTime::now())
+        };
+        let text = verify(&verifier).unwrap_err().to_string();
+        assert!(text.contains("P-521") && text.len() <= super::super::MAX_PEER_TEXT_BYTES);
+        let pin = text.rsplit(' ').next().unwrap();
+        verifier.pins.push(pin.parse().unwrap());
+        verify(&verifier).unwrap();
+    }
 }
