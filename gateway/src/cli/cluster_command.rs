@@ -208,7 +208,6 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
     let rows = block_on(runtime(config)?, import);
     let rows = rows.map_err(|error| terminal::fail_with(error.reason))?;
     if backup.is_some() {
-        terminal::note(store::LOST_BANS);
         return Ok(terminal::out(format!("imported {rows} records")));
     }
     let old = folder.with_added_extension("imported");

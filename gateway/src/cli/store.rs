@@ -20,7 +20,7 @@ use crate::storage::log::{FolderError, open_error};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The note for a store that was replaced without its bans.
-pub(super) const LOST_BANS: &str =
+const LOST_BANS: &str =
     "only the bans of the backup apply; add later ones again, which the audit log lists";
 
 /// The tables that `status` lists: their names in JSON and text, and their keys' first byte.

@@ -20,6 +20,7 @@ use super::copies::{LocalCopies, delete};
 use super::labels::{self, ID_KEY, SHARDS_KEY};
 use super::{LOG_SLACK, open_log, profile, recovery};
 use crate::config::{ClusterConfig, Config, StoreSettings, SyncMode};
+use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::{DataDir, RunError, fatal, identity, storage_failure};
 use crate::storage;
 
@@ -211,7 +212,7 @@ async fn is_in_use(shards: &[Arc<dyn Store>]) -> Result<bool, StoreError> {
 }
 
 /// Replaces the rows of `targets`, and returns the number of rows in `sources`. If this is
-/// interrupted, [`labels::check`] fails until it has been repeated.
+/// interrupted, [`labels::check`] fails until it has been repeated. The bans of both stay.
 async fn replace_rows(
     sources: &[Arc<dyn Store>],
     targets: &[Arc<dyn Store>],
@@ -226,11 +227,12 @@ async fn replace_rows(
     };
     label_all(Bytes::new()).await?;
     for target in targets {
-        let before_id = KeyRange {
+        let before = |key| KeyRange {
             start: Bytes::new(),
-            end: Some(ID_KEY),
+            end: Some(key),
         };
-        clear(&**target, before_id).await?;
+        clear(&**target, before(BANS_KEY)).await?;
+        clear(&**target, before(ID_KEY).after(&BANS_KEY)).await?;
         clear(&**target, KeyRange::all().after(&ID_KEY)).await?;
     }
     let stats = try_join_all(sources.iter().map(|source| source.stats())).await?;
@@ -245,7 +247,11 @@ async fn replace_rows(
         };
         let mut rest = KeyRange::all();
         loop {
-            let rows = source.scan(rest.clone(), IMPORT_ROWS).await?;
+            let mut rows = source.scan(rest.clone(), IMPORT_ROWS).await?;
+            if let Some((_, bans)) = rows.iter_mut().find(|(key, _)| *key == BANS_KEY) {
+                let current = targets[home].get(BANS_KEY).await?.unwrap_or_default();
+                *bans = merge_ban_rows(&current, bans).0.into();
+            }
             let Some((last, _)) = rows.last() else { break };
             (rest, done) = (rest.after(last), done + rows.len() as u64);
             let write = async |(shard, target): (usize, &Arc<dyn Store>)| {
@@ -369,6 +375,24 @@ mod tests {
         let all = ["!bans", "!id", "!shards", "P spooled", "S"];
         assert_eq!(keys(&targets[0]).await, all);
         assert_eq!(keys(&targets[1]).await, ["!id", "!shards", "S"]);
+    }
+
+    #[tokio::test]
+    async fn import_keeps_the_bans_of_both_stores() {
+        let (sources, targets) = ([store(1000, &[]).await], [store(1000, &[]).await]);
+        let ban = async |store: &Arc<dyn Store>, user| {
+            let row = format!(r#"[{{"clients":"user:{user}"}}]"#);
+            let put = store.put(BANS_KEY, row.into());
+            put.await.unwrap().await.unwrap();
+        };
+        ban(&targets[0], "ann").await;
+        for expected in [&["user:ann"][..], &["user:ann", "user:bob"]] {
+            let rows = replace_rows(&sources, &targets, OWN, |_, _| {}).await;
+            rows.unwrap();
+            let row = targets[0].get(BANS_KEY).await.unwrap().unwrap();
+            assert_eq!(merge_ban_rows(b"", &row).1, expected);
+            ban(&sources[0], "bob").await;
+        }
     }
 
     #[tokio::test]
