@@ -171,8 +171,9 @@ impl ProxyControl {
 /// Backpressure in one direction does not block the other. The `capture` socket receives a copy of
 /// every message; copies are dropped while it is full.
 ///
-/// Between an XSUB and an XPUB socket, a publisher that the XSUB socket has connected to may
-/// [refuse](XPubSocket::refuse) a subscription. The proxy then reconnects, and refuses the
+/// Between an XSUB and an XPUB socket, a publisher may [refuse](XPubSocket::refuse) a subscription.
+/// If it has connected to the XSUB socket, it must be on the same machine or have a ZAP user ID;
+/// otherwise only its own connection ends. The proxy then reconnects, and refuses the
 /// subscribers of that prefix with the same reason, for a minute. The other subscribers stay
 /// connected, but miss what is published while the proxy reconnects. Prefixes that can be the
 /// cause are withheld for a few seconds, until the proxy has found the right one.

@@ -6,6 +6,7 @@
 //! and refuses the subscribers of that prefix.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -127,9 +128,14 @@ impl<'a> Upstream<'a> {
     }
 
     fn handle_error(&mut self, error: MonitorEvent) {
-        // A publisher that has connected to the proxy must not be able to evict subscribers.
+        // A stranger that has connected to the proxy must not be able to evict subscribers.
+        let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        let is_trusted = error
+            .peer
+            .as_ref()
+            .is_some_and(|peer| peer.user_id.is_some() || peer.remote_address.is_none_or(is_local));
         let mut endpoints = self.xsub.endpoints().into_iter();
-        if !endpoints.any(|status| !status.bound && status.endpoint == error.endpoint) {
+        if !is_trusted && !endpoints.any(|end| !end.bound && end.endpoint == error.endpoint) {
             return;
         }
         let (mut core, now) = (self.xsub.core(), Instant::now());

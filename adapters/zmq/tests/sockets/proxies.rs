@@ -215,14 +215,21 @@ async fn proxy_propagates_backpressure() {
 #[tokio::test]
 async fn refused_subscription_ends_only_its_own_subscriber() {
     // If the prefixes arrive together, the proxy has to find out which one was refused.
-    for (transport, is_together) in [("tcp://127.0.0.1:*", true), ("inproc://feed", false)] {
+    for (transport, is_together, is_bound) in [
+        ("tcp://127.0.0.1:*", true, false),
+        ("inproc://feed", false, false),
+        ("tcp://127.0.0.1:*", false, true),
+    ] {
         let context = Context::new();
         let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new()).unwrap();
         let (front, back) = (
             XSubSocket::new(&context).unwrap(),
             XPubSocket::new(&context).unwrap(),
         );
-        front.connect(publisher.bind(transport).unwrap()).unwrap();
+        match is_bound {
+            true => publisher.connect(front.bind(transport).unwrap()).unwrap(),
+            false => front.connect(publisher.bind(transport).unwrap()).unwrap(),
+        }
         let subscribers = back.bind("tcp://127.0.0.1:*").unwrap();
         let subscribe = |prefix: &str| {
             let sub = SubSocket::new(&context).unwrap();
