@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -46,6 +47,8 @@ use crate::metrics::add;
 const READ_AHEAD_BYTES: usize = MAX_FRAME_BYTES as usize;
 /// The size of unwritten output at which a connection without permissions is no longer read.
 const UNPERMITTED_OUTPUT_BYTES: usize = 16 << 10;
+/// The size of incomplete messages above which a connection needs an upload slot.
+const UPLOAD_BYTES: usize = 64 << 10;
 /// How long a closing connection waits for the client to read its output, and for routes to admit
 /// its last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,6 +68,9 @@ pub(super) struct Driver<S> {
     permit: Permit,
     /// Set while the client has a permission.
     session: Option<SessionPermit>,
+    /// The principal's upload slot that the connection holds, and whether it waits for one.
+    upload: Option<OwnedSemaphorePermit>,
+    awaits_upload: bool,
     /// Keeps the connection subject to revocation.
     registered: Option<auth::Registration>,
     /// Only the futures that were woken are polled, so these cost nothing per message.
@@ -140,6 +146,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             container_id: None,
             permit,
             session: None,
+            upload: None,
+            awaits_upload: false,
             registered: None,
             interrupts,
             links: BTreeMap::new(),
@@ -206,7 +214,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 _ => self.stalled_since.or_else(|| Some(Instant::now())),
             };
             let deadline = self.next_deadline(drain_deadline);
-            self.is_reading = self.can_read(pending_bytes);
+            self.update_upload();
+            self.is_reading = self.can_read(pending_bytes) && !self.awaits_upload;
             let mode = match drain_deadline {
                 _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Blocked,
                 Some(_) => SendMode::StreamsOnly,
@@ -307,6 +316,21 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(shutdown, admitted, stored);
         debug!(closed = close_reason.as_str(), "connection closed");
         close_reason
+    }
+
+    /// Requests or releases an upload slot, so that the stalled messages of one principal cannot use
+    /// up the gateway's memory.
+    fn update_upload(&mut self) {
+        if self.connection.partial_bytes() <= UPLOAD_BYTES {
+            self.upload = None;
+        } else if self.upload.is_none()
+            && !self.awaits_upload
+            && let Some(slots) = self.session.as_ref().and_then(SessionPermit::upload_slots)
+        {
+            self.awaits_upload = true;
+            let slot = slots.acquire_owned().map(Result::ok);
+            self.interrupts.push(slot.map(Interrupt::Upload).boxed());
+        }
     }
 
     /// Returns whether the buffers have room. A client without permissions gets small ones.

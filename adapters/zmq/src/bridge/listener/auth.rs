@@ -121,9 +121,13 @@ impl PeerAuthenticator {
         let client_id = client_id(&request.identity);
         gate.security
             .check(&identity, self.client(client_id.as_deref()))?;
+        let principal = identity.principal().clone();
+        if gate.has_used_share(&principal) {
+            let reason = "the principal has three quarters of `max_sessions`";
+            return Err(Denial::new(RefusedCause::Limit, reason));
+        }
         self.login
             .get_or_init(|| gate.enter(self, identity.clone()));
-        let principal = identity.principal().clone();
         if self.has_permission() {
             self.make_room().await;
         } else if matches!(

@@ -23,7 +23,7 @@ use weida_bridge::access::auth::{Admission, Identity, Permit, Security};
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::config::Limits;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Pressure, Rejection};
+use weida_bridge::{Pressure, Principal, Rejection};
 
 use super::acl::Permissions;
 use super::auth::PeerAuthenticator;
@@ -234,6 +234,17 @@ impl SocketGate {
         let entry = (Arc::clone(&login), Arc::clone(&connection.permit));
         state.peers.insert(connection.number, entry);
         login
+    }
+
+    /// Returns whether a principal has all the peers that it may have. A quarter of them, and so of
+    /// the socket's memory, is for other principals.
+    pub(crate) fn has_used_share(&self, principal: &Principal) -> bool {
+        let (state, max_peers) = (self.state.lock(), self.settings.options.max_peers);
+        let share = max_peers - max_peers / 4;
+        let logins = state.peers.values();
+        let identities = logins.filter_map(|(login, _)| login.identity.as_ref());
+        let own = identities.filter(|identity| identity.principal() == principal);
+        !principal.is_anonymous() && state.peers.len() >= share && own.count() >= share
     }
 
     pub(crate) fn leave(&self, number: u64) {

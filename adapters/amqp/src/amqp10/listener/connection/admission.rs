@@ -27,6 +27,8 @@ pub(super) enum Interrupt {
     Certificate(CertificateRejected),
     Revoked(Revocation),
     AclChanged,
+    /// The connection has got one of its principal's upload slots.
+    Upload(Option<tokio::sync::OwnedSemaphorePermit>),
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
@@ -136,6 +138,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.close_unauthorized(reason.reason(), CloseReason::Admin)
             }
             Interrupt::AclChanged => self.apply_acl(),
+            Interrupt::Upload(slot) => (self.upload, self.awaits_upload) = (slot, false),
         }
         // Before `open`, the protocol has no frame for the reason.
         let is_opening = self.open_deadline.is_some();

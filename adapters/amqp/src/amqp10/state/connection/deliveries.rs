@@ -123,7 +123,8 @@ impl Connection {
         }
     }
 
-    pub(super) fn partial_bytes(&self) -> usize {
+    /// Returns the buffered size of the incomplete messages on all links.
+    pub(crate) fn partial_bytes(&self) -> usize {
         let links = self
             .sessions
             .values()
