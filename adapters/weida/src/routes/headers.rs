@@ -84,8 +84,7 @@ impl EncodedMetadata {
         let name = topic.as_deref().unwrap_or_default();
         if name.len() <= MAX_TOPIC_BYTES
             && content_type.is_none_or(|text| text.len() <= MAX_CONTENT_TYPE_BYTES)
-            && headers.len() <= MAX_FRAME_HEADERS
-            && headers.bytes() <= MAX_FRAME_HEADER_BYTES
+            && fits_frame(headers)
         {
             self.meta.topic = topic;
             self.meta.content_type = content_type.map(str::to_owned);
@@ -256,6 +255,14 @@ fn encode(
             let _: Result<(), _> = headers.to_mut().push(name, value);
         }
     }
+    if !fits_frame(&headers) {
+        // The sender's name must not make a message undeliverable to a plain peer.
+        let mut own = Headers::clone(&headers);
+        own.retain(|name, _| !origin::CLIENT_HEADERS.contains(&name));
+        if fits_frame(&own) {
+            headers = Cow::Owned(own);
+        }
+    }
     encoded.set_fields(topic, envelope.content_type.as_deref(), &headers);
     if let Some(at) = envelope.expires_at {
         let lifetime = at.saturating_duration_since(Instant::now());
@@ -265,6 +272,10 @@ fn encode(
         insert(&mut encoded.meta.extensions, LIFETIME, millis);
     }
     encoded
+}
+
+fn fits_frame(headers: &Headers) -> bool {
+    headers.len() <= MAX_FRAME_HEADERS && headers.bytes() <= MAX_FRAME_HEADER_BYTES
 }
 
 /// Encodes a reply's metadata.

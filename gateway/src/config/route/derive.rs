@@ -283,7 +283,10 @@ impl<'a> RouteLoader<'a> {
                 response_evaluator: expressions::compile_outcome(&draft, out),
                 tenant,
                 topic_mapping: options.topic_mapping,
-                add_client_headers: options.add_client_headers,
+                add_client_headers: options.add_client_headers.unwrap_or_else(|| {
+                    let is_from_client = |from: &AnyEnd| from.section.has("listener");
+                    to.adapter.end_key.is_some() && draft.from.as_ref().is_some_and(is_from_client)
+                }),
                 retain: options.retain,
                 max_message_bytes,
                 timeout: draft.timeout(),

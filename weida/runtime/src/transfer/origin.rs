@@ -130,8 +130,8 @@ impl IncomingMeta {
         self.text(keys::ORIGINAL_TOPIC).or(self.topic.as_deref())
     }
 
-    /// Returns the client that a gateway has authenticated as the sender. A gateway states it if
-    /// the route at which the message entered has `add_client_headers = true`.
+    /// Returns the client that a gateway has authenticated as the sender. A gateway states it for
+    /// the clients of its listeners, unless their route has `add_client_headers = false`.
     pub fn principal(&self) -> Option<Claim<Principal<'_>>> {
         let relays = self.hops();
         let name = match relays.is_empty() {
@@ -143,7 +143,7 @@ impl IncomingMeta {
     }
 
     /// Returns the name that the sending client chose for itself. Like
-    /// [`principal`](Self::principal), it needs `add_client_headers = true`.
+    /// [`principal`](Self::principal), it is absent with `add_client_headers = false`.
     pub fn client_id(&self) -> Option<ClientId<'_>> {
         self.headers()
             .find_map(|(name, value)| CLIENT_ID_HEADERS.contains(&name).then_some(ClientId(value)))
