@@ -26,7 +26,7 @@ const CLOCK_SKEW: u64 = 60;
 const MALFORMED: LoginError = LoginError::Denied("the token is malformed or unsigned");
 const EXPIRED: LoginError = LoginError::Denied("the token has expired");
 const UNKNOWN_KEY: LoginError = LoginError::Denied("no key matches the token's `kid` and `alg`");
-const BAD_SIGNATURE: LoginError = LoginError::Denied("the token's signature is invalid");
+const BAD_SIGNATURE: LoginError = LoginError::BAD_SIGNATURE;
 
 type Claims = Map<String, Value>;
 

@@ -22,11 +22,13 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::access::acl::{AclRule, StoredPublish};
+use weida_bridge::access::auth::Security;
 use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
 use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
+use weida_bridge::message::reserved::QUEUE_HEADER;
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
@@ -147,6 +149,9 @@ struct RuleFilter {
     rules: RouteRules,
     /// The source, and the ACL rules with a `deny_publish`, if both exist and the route maps names.
     deny_rules: Option<(AnyEnd, Vec<AclRule>)>,
+    security: Arc<Security>,
+    /// The weida address to which the route sends, if any.
+    weida_address: Option<String>,
     route_tracer: RouteTracer,
     route: Arc<Route>,
     taps: Arc<RouteTaps>,
@@ -163,13 +168,15 @@ impl RuleFilter {
             source,
             StoredPublish {
                 rules,
+                security: &self.security,
                 route,
                 envelope,
             },
         ) {
             return Ok(());
         }
-        let reason = "`deny_publish` denies the destination name to the message's sender";
+        let reason = "`deny_publish` denies the destination name to the message's sender; if a rule \
+                      for other subjects or claims does, replay it once the sender has logged in";
         Err((Outcome::Refused(Refusal::NotAuthorized), reason.into()))
     }
 }
@@ -181,6 +188,11 @@ impl RouteFilter for RuleFilter {
         stored_by: Option<&RouteId>,
     ) -> Result<(), (Outcome, Reason)> {
         if let Some(route) = stored_by {
+            // A queue's dead letter returns as it was, whichever route has filled the queue.
+            let queue = envelope.headers.get(QUEUE_HEADER);
+            if queue.is_some() && queue == self.weida_address.as_deref() {
+                return Ok(());
+            }
             self.rules.remove_mark(route, envelope);
             self.check_deny_rules(envelope)?;
         }
@@ -238,7 +250,8 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, config.route.is_request, persistence);
         let route = Self::new(config, shared, None);
-        route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
+        let access = (&[][..], &Arc::default());
+        route.update_dependent_state(&[], access, gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
@@ -248,7 +261,7 @@ impl RouteHandle {
     pub(crate) fn update_dependent_state(
         &self,
         all: &[RouteConfig],
-        acl: &[AclRule],
+        (acl, security): (&[AclRule], &Arc<Security>),
         gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
@@ -263,6 +276,8 @@ impl RouteHandle {
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
+            security: Arc::clone(security),
+            weida_address: config.to.section.text("weida").map(str::to_owned),
             route_tracer,
             route: Arc::new(config.route.clone()),
             taps: Arc::clone(&shared.taps),

@@ -433,7 +433,7 @@ impl RouteRegistry {
             .map(|dead_letter_route| &**dead_letter_route);
         route.update_dependent_state(
             &config.routes,
-            &config.acl,
+            (&config.acl, &self.process.security),
             self.process.gateway_id,
             &self.tracer,
             dead_letter_route,

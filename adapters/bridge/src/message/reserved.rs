@@ -22,6 +22,8 @@ pub enum HeaderDirection {
     External,
 }
 
+/// The header that marks a dead letter with the path of its queue.
+pub const QUEUE_HEADER: &str = "gateway.queue";
 /// The header that marks a dead letter with the path of the durable subscription that gave it up.
 pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
 

@@ -1,18 +1,20 @@
 //! Applies the current deny lists to a stored message that is sent again.
 
 use super::{AclClient, AclPattern, AclRule, Pattern, Permissions};
-use crate::access::auth::Identity;
+use crate::access::auth::{Identity, Security};
 use crate::{Envelope, Route};
 
 /// A stored message of a listener's client, and the route that is about to give it a name.
 ///
-/// Of the client, only the listener and the principal are known. A rule that names clients by
-/// their subject or a claim therefore applies if it might, and `{client_id}` and claims in a deny
-/// pattern match any value.
+/// The message has only the client's listener and principal. Its subject and claims are those of its
+/// latest login. If there is none, a rule for a subject or a claim applies if it might, and claims
+/// in a deny pattern match any value. So does `{client_id}`.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPublish<'a> {
     /// The rules of all listeners.
     pub rules: &'a [AclRule],
+    /// The source of the sender's latest login.
+    pub security: &'a Security,
     /// The route.
     pub route: &'a Route,
     /// The message.
@@ -27,18 +29,21 @@ impl StoredPublish<'_> {
         let Some((session, principal)) = sender else {
             return true;
         };
+        let latest = self.security.latest_identity(&session.listener, &principal);
+        let is_known = latest.is_some();
         let client = AclClient {
             listener: &session.listener,
             tenant: self.route.tenant.as_deref(),
-            identity: &Identity::new(principal),
+            identity: &latest.unwrap_or_else(|| Identity::new(principal)),
             client_id: None,
         };
         let mut permissions = Permissions::default();
         for rule in self.rules {
-            let (mut principals, sender) = (rule.principals.iter(), client.identity.principal());
-            if rule.applies_to(client.listener)
-                && principals.any(|pattern| pattern.0.may_match(sender.as_str()))
-            {
+            let applies = rule.principals.iter().any(|pattern| match is_known {
+                true => pattern.0.matches_identity(client.identity),
+                false => pattern.0.may_match(client.identity.principal().as_str()),
+            });
+            if applies && rule.applies_to(client.listener) {
                 let patterns = rule.deny_publish.iter();
                 let patterns = patterns.filter_map(|text| AclPattern::<P>::parse(text).ok());
                 let denied = patterns.flat_map(|pattern| pattern.denied(&client));

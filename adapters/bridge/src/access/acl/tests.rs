@@ -1,9 +1,10 @@
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::*;
-use crate::access::auth::Identity;
+use crate::access::auth::{ClientInfo, Identity, Security};
 use crate::config::{Diagnostics, testing};
 use crate::message::names::syntax::{MQTT, NATS};
 use crate::{Envelope, Route, RouteId, Template, Topic, TopicMapping};
@@ -244,4 +245,53 @@ fn client_cannot_have_a_route_map_its_message_to_a_denied_name() {
         permissions.may_route(&route, &envelope, |filter, name| filter.matches(name))
     });
     assert_eq!(allowed, [false, false, true]);
+}
+
+#[tokio::test]
+async fn replay_applies_a_rule_for_a_claim_or_subject_by_the_senders_latest_login() {
+    let route = Route::new("r".into(), Template::parse("{meta.to}", &MQTT).unwrap());
+    let certificate = Identity::new(crate::Principal::certificate(&[0; 32]));
+    let subject = |name: &str| certificate.clone().with_aliases(vec![name.into()]);
+    let role = |name| Identity::user("ann").with_claims([("role", name)]);
+    let matches = |filter: &Filter, name: &str| filter.matches(name);
+    for (rule, denied, other) in [
+        ("claim:role=guest", role("guest"), role("staff")),
+        (
+            "cert-subject:CN=a",
+            subject("cert-subject:CN=a"),
+            subject("cert-subject:CN=b"),
+        ),
+    ] {
+        let table = testing::section(&format!("principals = ['{rule}']\ndeny_publish = ['cmd']"));
+        let rules: [AclRule; 1] = [table.parse(&mut Diagnostics::default()).unwrap()];
+        let mut envelope = Envelope::new(Topic::new(&MQTT, "t"), "".into(), Instant::now());
+        envelope.headers.push("to", "cmd").unwrap();
+        envelope.session = Some(Arc::new(crate::SessionRef {
+            adapter: "mqtt",
+            listener: "own".into(),
+            principal: Some(denied.principal().clone()),
+            client_id: Arc::default(),
+            address: None,
+        }));
+        let security = Arc::<Security>::default();
+        let publish = StoredPublish {
+            rules: &rules,
+            security: &security,
+            route: &route,
+            envelope: &envelope,
+        };
+        assert!(!publish.may_route(matches), "the sender is unknown");
+        for (listener, identity, is_allowed) in [
+            ("another", &other, false),
+            ("own", &other, true),
+            ("own", &denied, false),
+        ] {
+            let client = ClientInfo {
+                listener,
+                ..ClientInfo::default()
+            };
+            drop(security.register(identity, client, |_| {}));
+            assert_eq!(publish.may_route(matches), is_allowed, "{rule}");
+        }
+    }
 }

@@ -49,7 +49,7 @@ impl fmt::Debug for Login<'_> {
 pub enum LoginError {
     /// The credentials are wrong.
     Denied(&'static str),
-    /// This address has tried too many passwords for this user.
+    /// This address has tried too many passwords for this user, or too many tokens.
     Throttled,
     /// An operator has banned the client.
     Banned,
@@ -60,6 +60,9 @@ pub enum LoginError {
 impl LoginError {
     /// The error for an unknown user or a wrong password.
     pub const WRONG_PASSWORD: Self = Self::Denied("unknown user or wrong password");
+
+    /// The error for a forged token.
+    pub const BAD_SIGNATURE: Self = Self::Denied("the token's signature is invalid");
 
     /// Returns a description for logs.
     #[must_use]
@@ -80,7 +83,7 @@ pub trait Authenticator: Send + Sync + fmt::Debug {
     fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>>;
 
     /// Returns whether the login's secret is one that can be guessed, and so must be throttled.
-    /// A signed token cannot.
+    /// A signed token cannot, and is checked even during a lockout.
     fn is_guessable(&self, _login: &Login<'_>) -> bool {
         true
     }

@@ -1,6 +1,6 @@
 //! Logins, bans and revocation for all listeners of a process.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
@@ -14,12 +14,16 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use super::scram::Verifier;
-use super::throttle::{LoginThrottle, SharedFailures};
+use super::throttle::{Attempt, LoginThrottle, SharedFailures};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Identity, Login, LoginError};
+use crate::Principal;
 use crate::config::{AuthMethod, Limits};
 
 /// How often expired identities are looked for. A timer per identity would miss clock changes.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The most principals whose latest login is remembered.
+const MAX_LATEST_LOGINS: usize = 32_768;
 
 /// The security state that all listeners share. It outlives reloads.
 #[derive(Debug, SmartDefault)]
@@ -30,8 +34,13 @@ pub struct Security {
     throttle: Mutex<LoginThrottle>,
     bans: RwLock<Arc<[Ban]>>,
     connections: Mutex<Connections>,
+    /// The newer and the older half of the latest logins.
+    latest: Mutex<[LatestLogins; 2]>,
     changed: Notify,
 }
+
+/// Identities by listener and principal.
+type LatestLogins = HashMap<(Box<str>, Principal), Identity>;
 
 /// The registered connections. The listeners' session limits bound them.
 #[derive(Debug, Default)]
@@ -118,12 +127,14 @@ impl Security {
         }
         let authenticator = self.authenticator();
         let is_limited = authenticator.is_guessable(login);
-        if is_limited && self.is_throttled(login) {
-            return Err(LoginError::Throttled);
-        }
-        match authenticator.verify(login).await {
+        let admit = || self.throttle.lock().admit(login, Instant::now());
+        let mut attempt = if is_limited { admit()? } else { Attempt::Free };
+        let result = authenticator.verify(login).await;
+        if is_limited && attempt == Attempt::Free {
             // Otherwise, guesses that are sent in parallel would all be answered.
-            _ if is_limited && self.is_throttled(login) => Err(LoginError::Throttled),
+            attempt = admit()?;
+        }
+        match result {
             Ok(identity) if self.is_banned(Some(&identity), login.client) => {
                 Err(LoginError::Banned)
             }
@@ -131,8 +142,16 @@ impl Security {
                 self.record_failure(login);
                 Err(error)
             }
+            // A signed token proves itself, so only forgeries are throttled. Its user name is
+            // ignored, and must not lock out the password of that name.
+            Err(LoginError::BAD_SIGNATURE) => {
+                let login = &Login { user: "", ..*login };
+                self.throttle.lock().admit(login, Instant::now())?;
+                self.record_failure(login);
+                Err(LoginError::BAD_SIGNATURE)
+            }
             Ok(identity) if is_limited && login.user.is_empty() => {
-                self.throttle.lock().record_token(login);
+                self.throttle.lock().record_token(login, attempt);
                 Ok(identity)
             }
             result => result,
@@ -233,7 +252,27 @@ impl Security {
             number,
         };
         // Checking after the insertion ensures that a concurrent change is seen here or by a sweep.
-        self.check(identity, client).map(|()| registration)
+        self.check(identity, client)?;
+        // Only these have claims or a subject, and a stranger cannot invent one.
+        let principal = identity.principal();
+        if principal.user_name().is_some() || principal.as_str().starts_with("cert:") {
+            let [newer, older] = &mut *self.latest.lock();
+            if newer.len() >= MAX_LATEST_LOGINS / 2 {
+                *older = std::mem::take(newer);
+            }
+            newer.insert(
+                (client.listener.into(), principal.clone()),
+                identity.clone(),
+            );
+        }
+        Ok(registration)
+    }
+
+    /// Returns the identity with which a user or certificate has last connected to a listener, if
+    /// that was recently enough. It may have expired.
+    pub fn latest_identity(&self, listener: &str, principal: &Principal) -> Option<Identity> {
+        let (latest, key) = (self.latest.lock(), (listener.into(), principal.clone()));
+        latest.iter().find_map(|half| half.get(&key)).cloned()
     }
 
     /// Makes the next login of a principal reach the authentication server.

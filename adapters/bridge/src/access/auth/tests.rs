@@ -64,23 +64,44 @@ async fn guessing_locks_one_user_at_one_address_for_a_minute() {
     log_in(&security, 1, "ann", "a").await.unwrap();
 }
 
-#[tokio::test]
-async fn guessing_bearer_tokens_locks_out_all_but_those_accepted_from_that_address() {
+/// Tries these wrong tokens, and returns how many of them were checked.
+async fn guess_tokens(security: &Security, numbers: std::ops::Range<u32>) -> usize {
+    let mut checked = 0;
+    for number in numbers {
+        let error = log_in(security, 1, "", &number.to_string()).await;
+        checked += usize::from(error.unwrap_err() == LoginError::WRONG_PASSWORD);
+    }
+    checked
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_few_wrong_tokens_keep_no_new_token_out() {
     let (security, users) = security();
-    users.set("", "token");
-    log_in(&security, 1, "", "token").await.unwrap();
-    for host in [1, 2] {
-        for guess in ["1", "2", "3", "4", "5"] {
-            let error = log_in(&security, host, "", guess).await.unwrap_err();
-            assert_eq!(error, LoginError::WRONG_PASSWORD);
-        }
+    assert_eq!(guess_tokens(&security, 0..7).await, 7);
+    for number in 0..100 {
+        let error = log_in(&security, 1, "", "6").await.unwrap_err();
+        assert!(matches!(error, LoginError::Denied(_)), "{error}");
+        let token = format!("new-{number}");
+        users.set("", &token);
+        log_in(&security, 1, "", &token).await.unwrap();
     }
-    for (host, token) in [(1, "6"), (2, "token")] {
-        let error = log_in(&security, host, "", token).await.unwrap_err();
-        assert_eq!(error, LoginError::Throttled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_are_guessed_once_a_second_and_a_short_one_in_use_not_without_limit() {
+    let long = "0123456789abcdefghij";
+    for (token, survives_flood) in [("short", false), (long, true)] {
+        let (security, users) = security();
+        users.set("", token);
+        log_in(&security, 1, "", token).await.unwrap();
+        assert_eq!(guess_tokens(&security, 0..100).await, 8);
+        log_in(&security, 1, "", token).await.unwrap();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(guess_tokens(&security, 100..400).await, 1);
+        let result = log_in(&security, 1, "", token).await;
+        assert_eq!(result.is_ok(), survives_flood, "{result:?}");
+        log_in(&security, 2, "", token).await.unwrap();
     }
-    log_in(&security, 1, "", "token").await.unwrap();
-    log_in(&security, 3, "", "token").await.unwrap();
 }
 
 #[tokio::test]

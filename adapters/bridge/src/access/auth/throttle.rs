@@ -3,8 +3,14 @@
 //! Only distinct passwords count. A device that repeats an outdated password is not guessing, and
 //! must not lock out the other devices that share its user name and address.
 //!
-//! Bearer tokens have no user name, so those of one address share an entry. A token that was
-//! accepted from that address is exempt from its lockout.
+//! Bearer tokens have no user name, so those of one address share an entry. Behind a proxy, that is
+//! all of them. Their lockout therefore limits the rate of guesses instead of refusing everyone:
+//!
+//! | During a lockout, a token that | is |
+//! | --- | --- |
+//! | was rejected in it | rejected again, without a check |
+//! | was accepted before | checked; if it is short, only until [`MAX_REFUSED`] other tokens were refused |
+//! | is any other | checked in its turn. A wrong one delays the next turn by [`TURN`]. |
 //!
 //! The gateways of a cluster exchange their entries, so that a guess counts on all of them.
 
@@ -19,7 +25,7 @@ use smallvec::SmallVec;
 use smart_default::SmartDefault;
 use tokio::time::Instant;
 
-use super::{Login, address_group};
+use super::{Login, LoginError, address_group};
 use crate::config::Limits;
 
 /// The period over which wrong passwords are counted.
@@ -29,10 +35,21 @@ const WINDOW: Duration = Duration::from_secs(60);
 const MAX_ENTRIES: usize = 65_536;
 
 /// The most wrong passwords that an entry can tell apart. Further ones always count.
-const MAX_REMEMBERED: usize = 8;
+const MAX_REMEMBERED: usize = 128;
 
-/// The most entries that a gateway passes to the others.
+/// The time between two wrong tokens of a locked address, and how early a turn may be taken.
+const TURN: Duration = Duration::from_secs(1);
+const TURN_BURST: Duration = Duration::from_secs(2);
+
+/// The most guesses during one lockout that can hit a short token that is in use.
+const MAX_REFUSED: u32 = 256;
+
+/// The length from which a random token cannot be guessed at any rate.
+const LONG_TOKEN_BYTES: usize = 20;
+
+/// The most entries that a gateway passes to the others, and the most passwords of each.
 const MAX_SHARED: usize = 128;
+const MAX_SHARED_PASSWORDS: usize = 8;
 
 /// The recent failed logins of one user at one address, as gateways exchange them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +77,19 @@ struct Failures {
     until: Instant,
     count: u32,
     is_locked: bool,
-    passwords: SmallVec<[u32; MAX_REMEMBERED]>,
+    passwords: SmallVec<[u32; 8]>,
+    next_turn: Instant,
+    /// The number of tokens that got no turn.
+    refused: u32,
+}
+
+/// The permission to check a login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    /// The address is not locked out, or the token is exempt.
+    Free,
+    /// The token has taken a turn of a locked address.
+    Turn,
 }
 
 impl fmt::Debug for LoginThrottle {
@@ -70,22 +99,27 @@ impl fmt::Debug for LoginThrottle {
 }
 
 impl Failures {
-    fn new(until: Instant) -> Self {
+    fn new(until: Instant, now: Instant) -> Self {
         Self {
             until,
             count: 0,
             is_locked: false,
             passwords: SmallVec::new(),
+            next_turn: now,
+            refused: 0,
         }
     }
 
     /// Counts a password unless it is known, and starts the lockout at the limit.
     fn add(&mut self, password: u32, limits: &Limits, now: Instant) {
-        if self.is_locked || self.passwords.contains(&password) {
+        if self.passwords.contains(&password) {
             return;
         }
         if self.passwords.len() < MAX_REMEMBERED {
             self.passwords.push(password);
+        }
+        if self.is_locked {
+            return;
         }
         self.count += 1;
         if self.count >= limits.login_failures_per_user.as_u32() {
@@ -110,9 +144,13 @@ impl LoginThrottle {
         self.hash((self.key(login), login.password))
     }
 
-    /// Exempts an accepted token from the lockouts of its address.
-    pub(super) fn record_token(&mut self, login: &Login<'_>) {
-        let token = self.secret(login);
+    /// Exempts an accepted token from the lockouts of its address, and returns its turn.
+    pub(super) fn record_token(&mut self, login: &Login<'_>, attempt: Attempt) {
+        let (key, token) = (self.key(login), self.secret(login));
+        if let (Attempt::Turn, Some(failures)) = (attempt, self.entries.get_mut(&key)) {
+            failures.next_turn =
+                (failures.next_turn.checked_sub(TURN)).unwrap_or(failures.next_turn);
+        }
         let [newer, older] = &mut self.tokens;
         if newer.len() >= MAX_ENTRIES / 2 {
             *older = std::mem::take(newer);
@@ -123,7 +161,34 @@ impl LoginThrottle {
     pub(super) fn is_locked(&self, login: &Login<'_>, now: Instant) -> bool {
         let failures = self.entries.get(&self.key(login));
         failures.is_some_and(|failures| failures.is_locked && now < failures.until)
-            && !(self.tokens.iter()).any(|half| half.contains(&self.secret(login)))
+    }
+
+    /// Decides whether a login may be checked, or its result be revealed.
+    pub(super) fn admit(&mut self, login: &Login<'_>, now: Instant) -> Result<Attempt, LoginError> {
+        let (key, secret) = (self.key(login), self.secret(login));
+        let failures = self.entries.get_mut(&key);
+        let Some(failures) = failures.filter(|failures| failures.is_locked && now < failures.until)
+        else {
+            return Ok(Attempt::Free);
+        };
+        if !login.user.is_empty() {
+            return Err(LoginError::Throttled);
+        }
+        if failures.passwords.contains(&(secret as u32)) {
+            // This answer makes a client fetch a new token.
+            return Err(LoginError::Denied("the token was rejected shortly before"));
+        }
+        if (login.password.len() >= LONG_TOKEN_BYTES || failures.refused < MAX_REFUSED)
+            && self.tokens.iter().any(|half| half.contains(&secret))
+        {
+            return Ok(Attempt::Free);
+        }
+        if failures.next_turn > now + TURN_BURST {
+            failures.refused = failures.refused.saturating_add(1);
+            return Err(LoginError::Throttled);
+        }
+        failures.next_turn = failures.next_turn.max(now) + TURN;
+        Ok(Attempt::Turn)
     }
 
     pub(super) fn record_failure(&mut self, login: &Login<'_>, limits: &Limits, now: Instant) {
@@ -143,9 +208,9 @@ impl LoginThrottle {
         let failures = self
             .entries
             .entry(key)
-            .or_insert_with(|| Failures::new(until));
+            .or_insert_with(|| Failures::new(until, now));
         if failures.until <= now {
-            *failures = Failures::new(until);
+            *failures = Failures::new(until, now);
         }
         failures
     }
@@ -190,7 +255,13 @@ impl LoginThrottle {
             // The margin keeps a time that came from another gateway from being rounded down again.
             until: (clock + (failures.until - now) + Duration::from_millis(100)).as_secs(),
             count: failures.count,
-            passwords: failures.passwords.to_vec(),
+            passwords: Vec::from_iter(
+                failures
+                    .passwords
+                    .iter()
+                    .copied()
+                    .take(MAX_SHARED_PASSWORDS),
+            ),
         };
         entries.into_iter().map(share).collect()
     }
