@@ -245,8 +245,8 @@ pub(crate) fn is_inlet(spec: &ComponentSpec<impl WeidaConfig>, route: &RouteId) 
     let source = spec.sources.iter().find(|end| end.spec.route.id == *route);
     let sink = spec.sinks.iter().find(|end| end.spec.route.id == *route);
     source.zip(sink).is_some_and(|(source, sink)| {
-        (source.config.pattern(), sink.config.pattern())
-            == (SourcePattern::Pull, SinkPattern::Queue)
+        source.config.pattern() == SourcePattern::Pull
+            && sink.config.is_queue()
             && source.config.weida == sink.config.weida
     })
 }

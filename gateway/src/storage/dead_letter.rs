@@ -203,6 +203,19 @@ impl DeadLetterQueue {
         (index.rows.len(), index.bytes)
     }
 
+    /// See [`RouteStore::overflow_room`](weida_bridge::engine::RouteStore::overflow_room).
+    pub(crate) fn overflow_room(&self, bounds: &DeadLetterBounds) -> Option<(usize, u64)> {
+        let (count, bytes) = self.index.lock().size_of(true);
+        let room = match count {
+            0 => (1, u64::MAX),
+            _ => (
+                bounds.max_messages.saturating_sub(count),
+                bounds.max_bytes.saturating_sub(bytes),
+            ),
+        };
+        (!bounds.evicts_overflow).then_some(room)
+    }
+
     /// Returns how many dead letters were evicted for newer ones.
     #[must_use]
     pub fn evicted(&self) -> u64 {

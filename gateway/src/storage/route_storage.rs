@@ -213,6 +213,11 @@ impl RouteStore for RouteStorage {
         })
     }
 
+    fn overflow_room(&self) -> Option<(usize, u64)> {
+        self.dead_letters
+            .overflow_room(&self.settings.load().bounds)
+    }
+
     fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(history) = &self.history {

@@ -53,7 +53,6 @@ fn conflicting_or_unused_keys_are_rejected() {
         (&[(MQTT, QUEUE), (MQTT, "weida = '/jobs'")], "E034"),
         (&[(MQTT, QUEUE), ("weida = '/jobs'", MQTT)], "E034"),
         (&[("weida = '/jobs'", QUEUE); 2], "E034"),
-        (&[("weida = '/jobs'", subscriptions)], "E034"),
         (&[remote; 2], "E034"),
         (&[(MQTT, "weida = 'HUB', pattern = 'queue'")], "E032"),
         (&[(QUEUE, MQTT)], "E032"),

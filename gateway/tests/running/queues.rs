@@ -436,7 +436,7 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
     std::fs::write(&pem, identity.to_pem().unwrap()).unwrap();
     let hub = Hub::run(&format!(
         "{MQTT}[[route]]\nname = 'readings'\nfrom = {{ listener = 'mqtt', topic = '#' }}
-        to = {{ weida = 'weida://{}@{address}/readings' }}\nadd_client_headers = true",
+        to = {{ weida = 'weida://{}@{address}/readings' }}",
         identity.fingerprint().unwrap()
     ));
     let ((lines, printed), key) = (std::sync::mpsc::channel(), hub.key().to_string());
@@ -458,7 +458,7 @@ async fn sender_survives_two_gateways_as_a_claim_of_those_who_passed_it_on() {
     let mut hub = Hub::run(JOBS);
     let site = Hub::run(&format!(
         "{MQTT}[[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = '#' }}
-        to = {{ weida = '{}/jobs' }}\nadd_client_headers = true",
+        to = {{ weida = '{}/jobs' }}",
         hub.url
     ));
     site.publish_reading().await.unwrap();
@@ -619,4 +619,82 @@ async fn discarded_overflow_counts_as_dropped() {
         expect(&present, payload).await.ack().await.unwrap();
     }
     hub.wait_for("dropped", 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_overflow_reaches_its_consumer_in_order_and_only_once() {
+    let events = EVENTS.replace("'subscriptions'", "'subscriptions', max_messages = 2");
+    let dead_letter = "dead_letter = { max_messages = 1, on_full = 'block' }";
+    let hub = Hub::run(&format!("{events}{dead_letter}"));
+    let subscribe = async |tls: &ClientTls| {
+        let consumer = hub.try_consumer(tls.clone(), "/events", Some("site"));
+        consumer.await.unwrap()
+    };
+    let absent = new_peer();
+    subscribe(&absent).await.close().await;
+    let present = subscribe(&new_peer()).await;
+    for payload in ["1", "2", "3", "4", "5"] {
+        hub.push("/in", payload).await;
+        expect(&present, payload).await.ack().await.unwrap();
+    }
+    hub.wait_for("messages", 4);
+    let returned = subscribe(&absent).await;
+    for payload in ["2", "3", "4", "5"] {
+        expect(&returned, payload).await.ack().await.unwrap();
+    }
+    hub.wait_for("messages", 0);
+    hub.gateway
+        .request("POST", "deadletters:replay?route=events");
+    expect(&returned, "1").await.ack().await.unwrap();
+    wait_until(|| hub.gateway.get("routes/events")["in_flight"] == 0);
+    assert_eq!(hub.gateway.get("routes/events")["dead_lettered"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letter_returns_unchanged_past_the_rules_of_the_route_that_lists_it() {
+    let hub = Hub::run(&format!(
+        "{MQTT}[[route]]\nname = 'alarms'\nfrom = {{ listener = 'mqtt', topic = 'alarms/#' }}
+        to = {{ weida = '/jobs', pattern = 'queue' }}\nmax_message_bytes = '2B'
+        when = 'json.temp > 30'\nheaders.set.kind = 'alarm'
+        [[route]]\nname = 'readings'\nfrom = {{ listener = 'mqtt', topic = 'v1.0/#' }}
+        to = {{ weida = '/jobs', pattern = 'queue' }}"
+    ));
+    hub.publish_reading().await.unwrap();
+    let consumer = hub.consumer("/jobs").await;
+    expect(&consumer, "21.5").await.reject().await.unwrap();
+    hub.wait_for("messages", 0);
+    hub.gateway
+        .request("POST", "deadletters:replay?route=alarms");
+    let message = expect(&consumer, "21.5").await;
+    assert_eq!(message.meta().original_topic(), Some("v1.0/t"));
+    assert_eq!(message.meta().header("kind"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resend_reaches_a_subscription_once_across_restarts() {
+    let mut hub = Hub::run(&EVENTS.replace("/in", "/events"));
+    let (producer, tls) = (hub.producer("/events").await, new_peer());
+    let send = async |number: u64| {
+        let meta = TransferMeta::default().with_producer_sequence("till", number);
+        let (meta, payload) = (meta.unwrap(), number.to_string());
+        let sent = async || {
+            producer
+                .send_with(meta.clone(), payload.as_bytes())
+                .await
+                .ok()
+        };
+        weida_testkit::eventually_some(sent, TIMEOUT).await.unwrap();
+    };
+    let consumer = hub.try_consumer(tls.clone(), "/events", Some("site")).await;
+    let consumer = consumer.unwrap();
+    send(1).await;
+    expect(&consumer, "1").await.ack().await.unwrap();
+    consumer.close().await;
+    hub.restart();
+    for number in [1, 2, 2] {
+        send(number).await;
+    }
+    assert_eq!(hub.queue(0)["messages"], 1);
+    let consumer = hub.try_consumer(tls, "/events", Some("site")).await;
+    expect(&consumer.unwrap(), "2").await;
 }

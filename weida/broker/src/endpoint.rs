@@ -23,7 +23,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 use weida::{
-    Acceptor, Consumer, ConsumerId, CreditGrant, ErrorCode, Incoming, IncomingRequest, codes,
+    Acceptor, Consumer, ConsumerId, CreditGrant, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode,
+    Incoming, IncomingMeta, IncomingRequest, SUBSCRIPTION_CONTENT_TYPE, codes,
 };
 
 use self::consumer::ConsumerTask;
@@ -240,9 +241,22 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
     }
 
     fn handle(&mut self, event: (Option<GroupId>, Incoming), producers: &mut Producers<'_, C, H>) {
+        let is_for_inlet = |meta: &IncomingMeta| {
+            let kind = meta.content_type.as_deref().unwrap_or_default();
+            producers.has_inlet()
+                && !matches!(
+                    kind,
+                    SUBSCRIPTION_CONTENT_TYPE | DELETE_SUBSCRIPTION_CONTENT_TYPE
+                )
+        };
+        let is_message = match &event {
+            (None, Incoming::Stream(transfer)) => is_for_inlet(transfer.meta()),
+            (None, Incoming::Exchange(request)) => is_for_inlet(request.meta()),
+            (group, _) => *group == Some(SHARED_GROUP),
+        };
         match event {
-            (Some(SHARED_GROUP), Incoming::Stream(transfer)) => producers.accept(transfer, None),
-            (Some(SHARED_GROUP), Incoming::Exchange(mut request)) => {
+            (_, Incoming::Stream(transfer)) if is_message => producers.accept(transfer, None),
+            (_, Incoming::Exchange(mut request)) if is_message => {
                 producers.accept(request.take_body(), Some(request));
             }
             (None, Incoming::Exchange(request)) => self.queue_registration(request),

@@ -29,7 +29,7 @@ pub enum QueueKind {
     /// Each message goes to one of the consumers.
     Shared,
     /// Peers register durable subscriptions, and each matching one gets a copy. Messages come only
-    /// from [`Queue::enqueue`] and [`Queue::offer`].
+    /// from [`Queue::enqueue`] and [`Queue::offer`], which the host's [`Inlet`](crate::Inlet) can call.
     Subscriptions,
 }
 

@@ -188,7 +188,7 @@ impl<C: Codec> QueueState<C> {
         }
         self.log.restore(seq, row);
         // A crash may have come between the writes of the message and of its producer's record.
-        if let Some(sequence) = entry.producer_sequence.filter(|_| self.is_plain()) {
+        if let Some(sequence) = entry.producer_sequence {
             self.producers.record(sequence);
         }
     }
@@ -196,10 +196,6 @@ impl<C: Codec> QueueState<C> {
     /// Adds a stored producer. Call this before the messages are restored.
     pub(crate) fn restore_producer(&mut self, id: u64, record: ProducerRecord) {
         self.producers.restore(id, record);
-    }
-
-    fn is_plain(&self) -> bool {
-        self.groups.contains_key(&SHARED_GROUP)
     }
 
     /// Records that a stored subscription is unreadable, so that all messages are kept for it.
@@ -229,7 +225,7 @@ impl<C: Codec> QueueState<C> {
             self.has_refused = true;
             return Err(OfferError::StoreFull);
         }
-        let sequence = C::producer_sequence(&message).filter(|_| self.is_plain());
+        let sequence = C::producer_sequence(&message);
         if (sequence.as_ref()).is_some_and(|sequence| self.producers.contains(sequence)) {
             return Ok(());
         }

@@ -81,6 +81,13 @@ pub trait QueueStore<M>: Send + Sync + 'static {
         true
     }
 
+    /// Returns how many messages and bytes of full subscriptions
+    /// [`dead_letter`](Self::dead_letter) takes now without waiting. The others stay available to
+    /// their consumers.
+    fn overflow_room(&self) -> (usize, u64) {
+        (usize::MAX, u64::MAX)
+    }
+
     /// Reports the size of the queue's messages, so that the store can enforce a quota.
     fn set_stored_bytes(&self, _bytes: u64) {}
 }

@@ -77,6 +77,12 @@ impl SourceHandle {
         &self.ends.0.settings
     }
 
+    /// See [`RouteStore::overflow_room`](super::RouteStore::overflow_room).
+    #[must_use]
+    pub fn overflow_room(&self) -> Option<(usize, u64)> {
+        self.ends.engine().0.store.as_ref()?.overflow_room()
+    }
+
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
     #[inline]
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {

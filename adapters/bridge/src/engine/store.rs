@@ -34,6 +34,12 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Stores a dead letter durably. Several calls run at once.
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()>;
 
+    /// Returns how many more messages and bytes from full subscriptions the store takes as dead
+    /// letters, or `None` if it makes room for any number.
+    fn overflow_room(&self) -> Option<(usize, u64)> {
+        None
+    }
+
     /// Keeps delivered messages for replay, if the store has space.
     fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()>;
 }

@@ -56,6 +56,10 @@ impl WeidaRoute {
         self.source.fork_for_replay()
     }
 
+    pub(crate) fn overflow_room(&self) -> Option<(usize, u64)> {
+        self.source.overflow_room()
+    }
+
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.spec.route.max_message_bytes
     }

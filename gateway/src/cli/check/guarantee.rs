@@ -92,8 +92,9 @@ fn ordering(config: &RouteConfig) -> String {
 /// Returns the case in which the destination does not keep messages in order.
 fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
     let spec = &config.spec;
-    // Each weida message is a stream of its own, and streams can overtake each other.
-    if !config.is_to_peer() {
+    // Each weida message is a stream of its own, and streams can overtake each other. A queue's
+    // consumer restores the order.
+    if !config.is_to_peer() || spec.sink.acks_from_store {
         return None;
     }
     let awaits_peer_report =

@@ -174,6 +174,11 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         })
     }
 
+    /// Returns whether messages pass through the host. Only then do subscriptions take any.
+    pub(super) const fn has_inlet(&self) -> bool {
+        self.inlet.is_some()
+    }
+
     fn is_full(&self) -> bool {
         self.queue.state.lock().is_full()
     }
@@ -245,7 +250,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     }
 
     fn offer(&mut self, responder: Responder, message: Arc<C::Message>) {
-        let may_exceed = !responder.can_respond();
+        let may_exceed = !responder.can_respond() && !self.queue.has_subscriptions;
         match self.queue.add(Arc::clone(&message), may_exceed) {
             Ok(commit) => {
                 self.uncommitted_bytes += u64::from(C::size(&message));

@@ -50,10 +50,11 @@ impl<C: Codec> Queue<C> {
     }
 
     async fn load(&self) {
-        let (subscriptions, producers) = match self.has_subscriptions {
-            true => (self.retry(|| self.store.subscriptions()).await, Vec::new()),
-            false => (Vec::new(), self.retry(|| self.store.producers()).await),
+        let subscriptions = match self.has_subscriptions {
+            true => self.retry(|| self.store.subscriptions()).await,
+            false => Vec::new(),
         };
+        let producers = self.retry(|| self.store.producers()).await;
         self.update(|state, now| {
             for (id, record) in producers {
                 state.restore_producer(id, record);
@@ -201,12 +202,16 @@ impl<C: Codec> Queue<C> {
     async fn relieve_full_subscriptions(&self) {
         let mut logged_at: Option<Instant> = None;
         loop {
-            let Some((id, seqs)) = self.update(|state, _| state.take_overflow()) else {
+            let room = match self.limits().drop_oldest || !self.store.keeps_dead_letters() {
+                true => None,
+                false => Some(self.store.overflow_room()),
+            };
+            let Some((id, seqs)) = self.update(|state, _| state.take_overflow(room)) else {
                 self.has_overflow.notified().await;
                 continue;
             };
             let count = seqs.len() as u64;
-            let fate = if self.limits().drop_oldest || !self.store.keeps_dead_letters() {
+            let fate = if room.is_none() {
                 Overflow::Dropped
             } else if self.dead_letter_overflow(seqs, id).await {
                 Overflow::DeadLettered

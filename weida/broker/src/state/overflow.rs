@@ -78,9 +78,14 @@ impl<C: Codec> QueueState<C> {
         std::mem::take(&mut self.has_overflow)
     }
 
-    /// Takes the oldest waiting messages by which one subscription exceeds its limits. Pass them to
-    /// [`end_overflow`](Self::end_overflow) before the next call.
-    pub(crate) fn take_overflow(&mut self) -> Option<(GroupId, Vec<u64>)> {
+    /// Takes the oldest waiting messages by which one subscription exceeds its limits, up to the
+    /// number and size in `room`. Pass them to [`end_overflow`](Self::end_overflow) before the next
+    /// call.
+    pub(crate) fn take_overflow(
+        &mut self,
+        room: Option<(usize, u64)>,
+    ) -> Option<(GroupId, Vec<u64>)> {
+        let (max_messages, max_bytes) = room.unwrap_or((usize::MAX, u64::MAX));
         let limits = self.limits;
         // The subscription with the most messages is the one that stops the senders first.
         let mut ids = Vec::from_iter(self.overfull.iter().copied());
@@ -88,12 +93,16 @@ impl<C: Codec> QueueState<C> {
         while let Some(id) = ids.pop() {
             let (mut seqs, mut bytes) = (Vec::new(), 0);
             while let Some(group) = self.groups.get_mut(&id)
-                && (seqs.len() < BATCH_MESSAGES && bytes < BATCH_BYTES)
+                && (seqs.len() < BATCH_MESSAGES.min(max_messages) && bytes < BATCH_BYTES)
                 && (group.messages - seqs.len() as u64 > limits.max_messages
                     || group.bytes - bytes > limits.max_bytes)
                 && let Some(seq) = group.take_oldest(&self.log)
             {
                 bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
+                if bytes > max_bytes {
+                    self.put_back(id, seq);
+                    break;
+                }
                 group.overflowing.insert(seq);
                 seqs.push(seq);
             }

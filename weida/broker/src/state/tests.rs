@@ -102,7 +102,7 @@ impl Fixture {
 
     /// Ends one batch of overflow with `fate`, and returns its messages.
     fn overflow(&mut self, fate: Overflow) -> Vec<u64> {
-        let (id, seqs) = self.state.take_overflow().unwrap_or_default();
+        let (id, seqs) = self.state.take_overflow(None).unwrap_or_default();
         self.state.end_overflow(id, fate);
         seqs
     }
@@ -325,7 +325,7 @@ fn full_subscription_stops_the_sender_unless_it_is_stalled_and_another_has_room(
     queue.send("a", 1);
     assert_eq!(queue.overflow(Overflow::Failed), [0]);
     assert_eq!(queue.overflow(Overflow::DeadLettered), [0]);
-    assert!(queue.state.take_overflow().is_none());
+    assert!(queue.state.take_overflow(None).is_none());
     assert_eq!(queue.state.totals(queue.now).dropped, 0);
 
     // The gap is reported until a message that reports it is acknowledged, even after a restart.
@@ -350,7 +350,7 @@ fn senders_wait_while_a_full_subscription_cannot_dead_letter() {
     }
     assert_eq!(queue.offer("a"), Err(OfferError::Full));
     // A crash during the write must not lose the messages.
-    let (id, seqs) = queue.state.take_overflow().unwrap();
+    let (id, seqs) = queue.state.take_overflow(None).unwrap();
     let mut restarted = queue.restart(0..EXCESS_MESSAGES + 1);
     assert_eq!(restarted.state.purge(id) as u64, EXCESS_MESSAGES + 1);
     assert_eq!(seqs[0], 0);
@@ -378,6 +378,21 @@ fn consumer_that_only_reconnects_counts_as_stalled() {
 }
 
 #[test]
+fn overflow_without_room_among_the_dead_letters_stays_with_its_consumer() {
+    for room in [(0, u64::MAX), (9, 0)] {
+        let mut queue = Fixture::new(true);
+        queue.state.limits.max_messages = 1;
+        let group = queue.register(1, "site", "");
+        queue.send("a", 1);
+        queue.register(2, "other", "");
+        queue.send("a", 1);
+        assert_eq!(queue.state.take_overflow(Some(room)), None);
+        let consumer = queue.attach(group, 1, "", 9);
+        assert_eq!(queue.receive(consumer), [0, 1]);
+    }
+}
+
+#[test]
 fn returning_consumer_gets_the_overflow_that_the_store_does_not_take() {
     let mut queue = Fixture::new(true);
     queue.state.limits.max_messages = 1;
@@ -385,7 +400,7 @@ fn returning_consumer_gets_the_overflow_that_the_store_does_not_take() {
     queue.send("a", 1);
     queue.register(2, "other", "");
     queue.send("a", 1);
-    assert_eq!(queue.state.take_overflow(), Some((group, vec![0])));
+    assert_eq!(queue.state.take_overflow(None), Some((group, vec![0])));
     queue.state.recall_overflow();
     let consumer = queue.attach(group, 1, "", 9);
     assert_eq!(queue.receive(consumer), [1]);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::Unroutable;
-use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
+use weida_bridge::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_bridge::{
     Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
@@ -18,8 +18,6 @@ use crate::routes::topic::destination_topic;
 
 /// Maximum number of deliveries that the sink takes from its route at once.
 const BATCH: usize = 256;
-/// The header that marks a dead letter with the path of its queue. Senders cannot set it.
-pub(super) const QUEUE_HEADER: &str = "gateway.queue";
 
 pub(super) struct QueueSink {
     pub(super) lease: Arc<QueueLease>,

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use weida_bridge::adapter::QueueStorage;
 use weida_bridge::engine::{DeadLetterTarget, Rows, StoreUnavailable};
-use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
+use weida_bridge::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_bridge::store::{Batch, record};
 use weida_bridge::{Ack, DropCause, Envelope, Original, Outcome};
 use weida_broker::{
     DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
 };
 
-use super::sink::QUEUE_HEADER;
 use crate::errors::SendFailure;
 use crate::routes::headers::gateway_required_failure;
 use crate::routes::origin::{SEQUENCE_HEADER, parse_sequence, parse_subscription};
@@ -22,6 +21,14 @@ use crate::routes::topic::shorten;
 
 /// The format version of a stored [`SubscriptionRecord`] or [`ProducerRecord`].
 const VERSION: u8 = 1;
+
+/// A row of a queue's records. The two kinds have different fields, and random IDs.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Record {
+    Subscription(SubscriptionRecord),
+    Producer(ProducerRecord),
+}
 
 /// The gateway's store, scoped to one queue.
 pub(super) struct GatewayStore {
@@ -123,7 +130,9 @@ impl QueueStore<Envelope> for GatewayStore {
             let damaged = self
                 .storage
                 .read_records(&mut |id, key, value| {
-                    subscriptions.push(Some((id, record::decode(key, VERSION, value)?)));
+                    if let Record::Subscription(row) = record::decode(key, VERSION, value)? {
+                        subscriptions.push(Some((id, row)));
+                    }
                     Ok(())
                 })
                 .await?;
@@ -145,7 +154,9 @@ impl QueueStore<Envelope> for GatewayStore {
             let mut producers = Vec::new();
             self.storage
                 .read_records(&mut |id, key, value| {
-                    producers.push((id, record::decode(key, VERSION, value)?));
+                    if let Record::Producer(row) = record::decode(key, VERSION, value)? {
+                        producers.push((id, row));
+                    }
                     Ok(())
                 })
                 .await?;
@@ -199,6 +210,13 @@ impl QueueStore<Envelope> for GatewayStore {
     fn keeps_dead_letters(&self) -> bool {
         let route = self.dead_letter_route();
         route.is_none_or(|route| route.settings().dead_letter != DeadLetterTarget::Discard)
+    }
+
+    fn overflow_room(&self) -> (usize, u64) {
+        let room = self
+            .dead_letter_route()
+            .and_then(|route| route.overflow_room());
+        room.unwrap_or((usize::MAX, u64::MAX))
     }
 
     fn set_stored_bytes(&self, bytes: u64) {
