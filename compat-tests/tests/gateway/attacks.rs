@@ -21,6 +21,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use weida_testkit::{bin, eventually_some};
 
+use self::client::Client;
 use self::fixture::{Fixture, MEMORY_MAX_MIB};
 use self::listener::{Direction, Listener, Login};
 use crate::harness::{TIMEOUT, is_long, report, run_command};
@@ -245,6 +246,83 @@ async fn wrong_passwords_do_not_lock_out_another_user_at_the_same_address() {
         fixture.connect(&fixture.bob.credential()).await;
     };
     against(|_| true, attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_tokens_do_not_lock_out_a_valid_one() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Token, Direction::Publish).await;
+        for number in 0..12 {
+            fixture.assert_locked_out(&fixture.ann.guess(number)).await;
+        }
+        fixture.connect(&fixture.ann.credential()).await;
+    };
+    against(|listener| listener.supports(Login::Token), attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ban_outlives_a_restore_of_the_store() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let folder = tempfile::tempdir().unwrap();
+        let backup = folder.path().join("backup");
+        let (backup, ann) = (backup.to_str().unwrap(), fixture.principal(&fixture.ann));
+        fixture.command(&["store", "backup", backup]).await;
+        fixture.command(&["bans", "add", &ann]).await;
+        fixture.restart_after(&["store", "restore", backup]).await;
+        if let Some(mut ann) = fixture.try_connect(&fixture.ann.credential()).await {
+            fixture.assert_disconnected(&mut ann).await;
+        }
+        fixture.connect(&fixture.bob.credential()).await;
+    };
+    against(|listener| listener != Listener::Admin, attack).await;
+}
+
+/// ann opens as many connections as she can, and leaves a large message unfinished on each.
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_uploads_of_one_user_leave_room_for_another() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        if listener == Listener::Zmq {
+            let limit = "name = 'tested'\nmax_sessions = 40".into();
+            fixture.edits.push(("name = 'tested'", limit));
+            fixture.reload().await;
+        }
+        let credential = fixture.ann.credential();
+        let first = eventually_some(|| fixture.try_connect(&credential), TIMEOUT).await;
+        let mut stalled = vec![first.unwrap()];
+        while stalled.len() < 70
+            && let Some(mut ann) = fixture.try_connect(&credential).await
+        {
+            ann.stall(900_000).await;
+            stalled.push(ann);
+        }
+        assert!(stalled.len() >= 20, "{listener:?}: {}", stalled.len());
+        fixture.connect(&fixture.bob.credential()).await;
+        assert!(fixture.peak_memory_mib() < MEMORY_MAX_MIB, "{listener:?}");
+    };
+    against(|listener| listener.supports(Login::Token), attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp_uploads_beyond_a_users_slots_take_turns() {
+    let mut fixture = Fixture::start(Listener::Amqp, Login::Secret, Direction::Publish).await;
+    let mut wires = Vec::new();
+    for _ in 0..12 {
+        let client = fixture.try_connect(&fixture.ann.credential()).await;
+        let Some(Client::Amqp(mut wire, 0)) = client else {
+            panic!("the listener refuses ann");
+        };
+        let start = amqp::unfinished_transfer(0, &vec![b'x'; 90_000]);
+        wire.write(&start).await.unwrap();
+        wires.push(wire);
+    }
+    for wire in &mut wires {
+        wire.write(&amqp::last_transfer()).await.unwrap();
+    }
+    for wire in wires {
+        fixture.assert_served(&mut Client::Amqp(wire, 1)).await;
+    }
 }
 
 /// The number of hostile connections: in CI just more than any budget for them.

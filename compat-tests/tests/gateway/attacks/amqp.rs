@@ -110,3 +110,18 @@ pub(super) fn transfer(id: u32, payload: &[u8]) -> Vec<u8> {
         &[transfer, vec![0, 0x53, 0x75], short(0xA0, payload)].concat(),
     )
 }
+
+/// Encodes `payload` as the frames of a delivery that has more.
+pub(super) fn unfinished_transfer(id: u32, payload: &[u8]) -> Vec<u8> {
+    let id = [&[0x70][..], &id.to_be_bytes()].concat();
+    let transfer = described(0x14, &[ZERO, &id, &short(0xA0, b"t"), ZERO, TRUE, TRUE]);
+    let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    let section = [&[0, 0x53, 0x75, 0xB0], &size, payload].concat();
+    let frames = section.chunks(16_000);
+    Vec::from_iter(frames.flat_map(|chunk| frame(0, &[&transfer, chunk].concat())))
+}
+
+/// Encodes the frame that ends an [`unfinished_transfer`].
+pub(super) fn last_transfer() -> Vec<u8> {
+    frame(0, &described(0x14, &[ZERO]))
+}

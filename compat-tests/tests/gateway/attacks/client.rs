@@ -162,6 +162,27 @@ impl Client {
         }
     }
 
+    /// Sends the first `bytes` of a message of a million bytes. The gateway may stop reading them,
+    /// or close the connection.
+    pub(super) async fn stall(&mut self, bytes: usize) {
+        let body = vec![b'x'; 1_000_000];
+        let (wire, mut message) = match self {
+            Self::Mqtt(wire) => (wire, packet(0x30, &[encode_string("data"), body].concat())),
+            Self::Amqp(wire, id) => (wire, amqp::unfinished_transfer(*id, &body)),
+            Self::Zmq(wire) => (
+                wire,
+                [&[2][..], &1_000_000_u64.to_be_bytes(), &body].concat(),
+            ),
+            Self::Http(wire, request) => {
+                let head = request.replace("length: 0", "length: 1000000");
+                (wire, [head.into_bytes(), body].concat())
+            }
+            Self::Pusher(_) | Self::Subscriber(_) => return,
+        };
+        message.truncate(bytes);
+        let _: Result<_, _> = timeout(Duration::from_millis(100), wire.write(&message)).await;
+    }
+
     /// Returns whether a message with this payload arrives `within` this time.
     pub(super) async fn receives(&mut self, payload: &str, within: Duration) -> bool {
         match self {

@@ -77,19 +77,30 @@ impl Fixture {
             .write_to(fixture.folder.path(), "server")
             .unwrap();
         fixture.configure();
+        fixture.run().await;
+        fixture
+    }
+
+    async fn run(&mut self) {
         let gateway = Process::builder(bin("weida-gateway").unwrap())
             .args(["--config", "gateway.toml", "--log", "info", "run"])
-            .current_dir(fixture.folder.path())
+            .current_dir(self.folder.path())
             .ready(Ready::Line("LIF001".to_owned()))
             .ready_within(TIMEOUT);
         let gateway = gateway.spawn().await.unwrap();
-        let wire = Wire::connect(fixture.probe_address, None).await.unwrap();
-        let opposite = match direction {
+        let wire = Wire::connect(self.probe_address, None).await.unwrap();
+        let opposite = match self.direction {
             Direction::Publish => Direction::Subscribe,
             Direction::Subscribe => Direction::Publish,
         };
-        fixture.running = Some((gateway, Client::mqtt(wire, None, opposite).await.unwrap()));
-        fixture
+        self.running = Some((gateway, Client::mqtt(wire, None, opposite).await.unwrap()));
+    }
+
+    /// Kills the gateway, runs a command, and starts the gateway again.
+    pub(super) async fn restart_after(&mut self, arguments: &[&str]) {
+        self.running.take().unwrap().0.kill().unwrap();
+        self.command(arguments).await;
+        self.run().await;
     }
 
     fn write(&self, name: &str, text: &str) {

@@ -103,11 +103,15 @@ impl User {
         self.issue(&KeyPair::generate().unwrap(), DAY)
     }
 
-    /// Returns a credential with the user's name, and a wrong password and key.
+    /// Returns a credential with the user's name, and a wrong password, signature and key.
     pub(super) fn guess(&self, number: usize) -> Credential {
+        let credential = self.credential_with_new_key();
+        let (signed, _) = credential.token.rsplit_once('.').unwrap();
+        let signature = BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(number.to_string()));
         Credential {
             password: format!("guess-{number}"),
-            ..self.credential_with_new_key()
+            token: format!("{signed}.{signature}"),
+            ..credential
         }
     }
 
