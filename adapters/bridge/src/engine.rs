@@ -144,6 +144,8 @@ pub(crate) struct Shared {
     source_state: (ConnectionState, Instant),
     /// The configuration whose source misses messages while it is disconnected.
     volatile_epoch: Option<u64>,
+    /// The configuration whose source has reported its lag, and that lag.
+    source_lag: Option<(u64, u64)>,
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
@@ -222,6 +224,7 @@ impl Engine {
                 requests: None,
                 source_state: (ConnectionState::Connected, now),
                 volatile_epoch: None,
+                source_lag: None,
                 is_paused_for_reload: false,
                 sources: Vec::new(),
                 sink: None,
@@ -451,6 +454,15 @@ impl Engine {
     pub fn is_source_volatile(&self) -> bool {
         let shared = self.lock();
         shared.volatile_epoch == Some(shared.core.epoch())
+    }
+
+    /// Returns the number of messages that wait at the source, if it has
+    /// [reported](SourceHandle::set_lag) that.
+    #[must_use]
+    pub fn source_lag(&self) -> Option<u64> {
+        let shared = self.lock();
+        let (epoch, lag) = shared.source_lag?;
+        (epoch == shared.core.epoch()).then_some(lag)
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

@@ -189,6 +189,8 @@ fn add(first: Value, second: Value) -> Value {
                 [ours, theirs].concat().into()
             }
             (.., Some((ours, theirs))) if key.ends_with("_seconds") => ours.max(theirs).into(),
+            // Every shard reports the lag of the whole consumer group.
+            (ours, theirs, _) if key == "lag" => ours.as_u64().max(theirs.as_u64()).into(),
             (ours, theirs, Some(floats)) => match ours.as_i64().zip(theirs.as_i64()) {
                 Some((ours, theirs)) => ours.saturating_add(theirs).into(),
                 None => (floats.0 + floats.1).into(),

@@ -223,6 +223,7 @@ fn render(detail: &Value) -> String {
             "dead_lettered",
             "queued",
             "in_flight",
+            "lag",
         ]
         .iter()
         .filter_map(|key| Some((key, route[*key].as_u64()?)))

@@ -164,6 +164,12 @@ impl RouteEncoder<'_> {
         self.write_per_route(&metrics::ROUTE_OLDEST_AGE, |route, _| {
             ConstGauge::new(route.oldest_age(now).as_secs_f64())
         })?;
+        let mut lags = metrics::ROUTE_LAG.describe(&mut self.encoder)?;
+        for (route, _, labels) in &self.routes {
+            if let Some(lag) = route.engine().source_lag() {
+                ConstGauge::new(lag as f64).encode(lags.encode_family(labels)?)?;
+            }
+        }
         self.write_per_route(&metrics::ROUTE_DIFFERENCE, |_, counters| {
             ConstGauge::new(counters.difference() as f64)
         })?;

@@ -282,6 +282,14 @@ impl SourceHandle {
         }
     }
 
+    /// Reports how many messages the source has that its consumers have not acknowledged.
+    pub fn set_lag(&self, messages: u64) {
+        let (mut shared, epoch) = (self.ends.engine().lock(), self.ends.epoch());
+        if epoch >= shared.core.epoch() {
+            shared.source_lag = Some((epoch, messages));
+        }
+    }
+
     /// Returns the limits for streamed bodies, if the route accepts them.
     #[must_use]
     pub fn streaming(&self) -> Option<&Streaming> {

@@ -152,6 +152,7 @@ function traffic(route, width, unit) {
       ["Expired", count(route.expired)],
       ["Requeued", count(route.requeued)],
       ["Pending", count(pending(route))],
+      ...(route.lag == null ? [] : [["Lag at the source", count(route.lag)]]),
       ["Unaccounted", count(route.difference)],
       ["Possible duplicates", count(route.duplicates_possible)],
       ["Unconfirmed", count(route.indeterminate)],

@@ -76,6 +76,9 @@ pub(crate) struct RouteView {
     in_flight: u64,
     /// Messages waiting to be sent.
     queued: u64,
+    /// Records of a Kafka source that its whole consumer group has not committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<u64>,
     /// Received messages that no other counter accounts for. Normally 0.
     difference: i64,
     /// Deliveries with an unknown outcome.
@@ -190,6 +193,7 @@ impl RouteView {
             spooled_bytes: counters.spooled_bytes,
             in_flight: counters.in_flight,
             queued: counters.queued,
+            lag: route.engine().source_lag(),
             difference: counters.difference(),
             indeterminate: counters.indeterminate,
             duplicates_possible: counters.duplicates_possible,
