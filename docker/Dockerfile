@@ -19,7 +19,7 @@ FROM scratch
 ARG VERSION=0.2.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="weida-gateway" \
-      org.opencontainers.image.description="Routes messages between MQTT, AMQP, NATS, ZeroMQ, HTTP and weida" \
+      org.opencontainers.image.description="Routes messages between MQTT, AMQP, NATS, Kafka, ZeroMQ, HTTP and weida" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"

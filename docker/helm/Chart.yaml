@@ -1,6 +1,6 @@
 apiVersion: v2
 name: weida-gateway
-description: Routes messages between MQTT, AMQP, NATS, ZeroMQ, HTTP and weida
+description: Routes messages between MQTT, AMQP, NATS, Kafka, ZeroMQ, HTTP and weida
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -25,6 +25,8 @@ pub fn adapters() -> Vec<AnyAdapter> {
         weida_zmq::bridge::adapters,
         #[cfg(feature = "http")]
         weida_http::adapters,
+        #[cfg(feature = "kafka")]
+        weida_kafka::adapters,
         #[cfg(feature = "weida")]
         weida_adapter::adapters,
     ];
@@ -41,6 +43,7 @@ pub(crate) fn protocol_versions() -> serde_json::Map<String, serde_json::Value> 
         (cfg!(feature = "nats"), "nats", ["core", "jetstream"].into()),
         (cfg!(feature = "zmq"), "zmtp", ["3.0", "3.1"].into()),
         (cfg!(feature = "http"), "http", ["1.1"].into()),
+        (cfg!(feature = "kafka"), "kafka", ["3.9", "4"].into()),
     ];
     let built = protocols.into_iter().filter(|(is_built, ..)| *is_built);
     built

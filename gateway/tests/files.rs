@@ -399,6 +399,7 @@ fn cookbook_recipes_are_valid() {
         "influxdb.password",
         "oauth.secret",
         "proxy.password",
+        "kafka.password",
         "rabbitmq.password",
         "nats.password",
         "webhook.token",

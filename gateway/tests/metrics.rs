@@ -318,6 +318,7 @@ fn reference() -> String {
         ("NATS", weida_nats::metrics::ALL),
         ("ZeroMQ", weida_zmq::bridge::metrics::ALL),
         ("HTTP", weida_http::metrics::ALL),
+        ("Kafka", weida_kafka::metrics::ALL),
     ] {
         page += &format!(
             "\n## {title}\n\n| Name | Type | Labels | Meaning |\n| --- | --- | --- | --- |\n"

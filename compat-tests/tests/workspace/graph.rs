@@ -21,6 +21,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-nats", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-amqp", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-http", &["weida-core", "weida-bridge", "weida-net"]),
+    ("weida-kafka", &["weida-core", "weida-bridge", "weida-net"]),
     ("weida-zmq", &["weida-core", "weida-bridge"]),
     // The only adapter that may depend on the runtime.
     (
@@ -39,6 +40,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "weida-cluster",
             "weida-expr",
             "weida-http",
+            "weida-kafka",
             "weida-mqtt",
             "weida-nats",
             "weida-net",

@@ -54,6 +54,9 @@ name = "nats"
 protocol = "nats"
 url = "nats://localhost"
 [[broker]]
+name = "kafka"
+url = "kafka://localhost"
+[[broker]]
 name = "pull"
 protocol = "zmq"
 url = "tcp://localhost:6000"
@@ -77,7 +80,7 @@ name = "r"
 "##;
 
 /// The row names of the table, each with a `from` table.
-const SOURCES: [(&str, &str); 8] = [
+const SOURCES: [(&str, &str); 9] = [
     (
         "MQTT",
         r#"{ broker = "mosquitto", filter = "a/#", qos = 1 }"#,
@@ -89,13 +92,14 @@ const SOURCES: [(&str, &str); 8] = [
         r#"{ broker = "nats", stream = "A", consumer = "c" }"#,
     ),
     ("NATS subject", r#"{ broker = "nats", subject = "a.>" }"#),
+    ("Kafka", r#"{ broker = "kafka", topic = "a" }"#),
     ("ZeroMQ", r#"{ socket = "pull" }"#),
     ("HTTP", r#"{ listener = "web" }"#),
     ("weida", r#"{ weida = "/in", pattern = "pull" }"#),
 ];
 
 /// The column names of the table, each with a `to` table. Both AMQP versions share one column.
-const DESTINATIONS: [(&str, &str); 8] = [
+const DESTINATIONS: [(&str, &str); 9] = [
     (
         "To weida",
         r#"{ weida = "weida://hub:7443/in", pattern = "push" }"#,
@@ -114,6 +118,7 @@ const DESTINATIONS: [(&str, &str); 8] = [
         "To a NATS subject",
         r#"{ broker = "nats", subject = "b.{topic}" }"#,
     ),
+    ("To Kafka", r#"{ broker = "kafka", topic = "b" }"#),
     ("To ZeroMQ", r#"{ socket = "push" }"#),
     ("To HTTP", r#"{ broker = "hook", path = "/in" }"#),
 ];
@@ -166,5 +171,5 @@ fn documented_guarantees_match_the_loader() {
             seen += 1;
         }
     }
-    assert_eq!(seen, 63);
+    assert_eq!(seen, 80);
 }

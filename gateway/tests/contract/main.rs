@@ -12,7 +12,7 @@ mod peers;
 mod script;
 
 /// The number of modules in `peers`.
-const ADAPTERS: usize = 7;
+const ADAPTERS: usize = 8;
 
 macro_rules! contract {
     ($($check:ident: $($adapter:ident),+ $(; except { $($exempt:ident: $reason:expr),+ $(,)? })?.)+) => {$(
@@ -34,40 +34,52 @@ const ONE_URL: &str = "a route names one weida peer";
 const NO_LOGIN: &str = "a weida peer knows the gateway by its key, and has no login to refuse";
 
 contract! {
-    outage: mqtt, amqp091, amqp10, nats, http, zmq, weida.
-    throttling: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    missing_destination: amqp091, amqp10, nats, http, weida; except {
+    outage: mqtt, amqp091, amqp10, nats, kafka, http, zmq, weida.
+    throttling: mqtt, amqp091, amqp10, nats, kafka, http, weida; except { zmq: crate::NO_ACKS }.
+    missing_destination: amqp091, amqp10, nats, kafka, http, weida; except {
         mqtt: "every MQTT topic exists",
         zmq: crate::NO_ACKS,
     }.
-    bad_message: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    unknown_error_for_all: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    unknown_error_for_one: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    lost_connection: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    order_after_refusal: mqtt, amqp091, amqp10, nats, http, weida; except { zmq: crate::NO_ACKS }.
-    newest_reason_for_messages: mqtt, amqp091, amqp10, nats, http, weida; except {
+    bad_message: mqtt, amqp091, amqp10, nats, kafka, http, weida; except { zmq: crate::NO_ACKS }.
+    unknown_error_for_all: mqtt, amqp091, amqp10, nats, kafka, http, weida; except {
         zmq: crate::NO_ACKS,
     }.
-    newest_reason_for_connections: mqtt, amqp091, amqp10, nats, zmq; except {
+    unknown_error_for_one: mqtt, amqp091, amqp10, nats, kafka, http, weida; except {
+        zmq: crate::NO_ACKS,
+    }.
+    lost_connection: mqtt, amqp091, amqp10, nats, kafka, http, weida; except {
+        zmq: crate::NO_ACKS,
+    }.
+    order_after_refusal: mqtt, amqp091, amqp10, nats, kafka, http, weida; except {
+        zmq: crate::NO_ACKS,
+    }.
+    newest_reason_for_messages: mqtt, amqp091, amqp10, nats, http, weida; except {
+        zmq: crate::NO_ACKS,
+        kafka: "the client library passes on the error code, but not the broker's message",
+    }.
+    newest_reason_for_connections: mqtt, amqp091, amqp10, nats, kafka, zmq; except {
         http: "HTTP refuses requests, not connections",
         weida: crate::NO_LOGIN,
     }.
-    rotated_secret: mqtt, amqp091, amqp10, nats, http, zmq; except { weida: crate::NO_LOGIN }.
-    renewed_certificate: mqtt, amqp091, amqp10, nats, http; except {
+    rotated_secret: mqtt, amqp091, amqp10, nats, kafka, http, zmq; except {
+        weida: crate::NO_LOGIN,
+    }.
+    renewed_certificate: mqtt, amqp091, amqp10, nats, kafka, http; except {
         zmq: "ZeroMQ has no TLS",
         weida: crate::NO_LOGIN,
     }.
-    failover_if_unreachable: mqtt, amqp091, amqp10, nats, http, zmq; except {
+    failover_if_unreachable: mqtt, amqp091, amqp10, nats, kafka, http, zmq; except {
         weida: crate::ONE_URL,
     }.
-    failover_if_unavailable: mqtt, amqp091, amqp10, nats, http, zmq; except {
+    failover_if_unavailable: mqtt, amqp091, amqp10, nats, kafka, http, zmq; except {
         weida: crate::ONE_URL,
     }.
-    failover_if_connections_end: mqtt, amqp091, amqp10, nats, http; except {
+    failover_if_connections_end: mqtt, amqp091, amqp10, nats, kafka, http; except {
         zmq: "a PUSH socket sends to every peer that has accepted it",
         weida: crate::ONE_URL,
     }.
     dns_change: mqtt, amqp091, amqp10, nats, http; except {
+        kafka: "the client library resolves names without `weida-net`",
         zmq: "`weida-zmq` resolves names without `weida-net`, whose records the test changes",
         weida: "the runtime resolves names without `weida-net`, whose records the test changes",
     }.

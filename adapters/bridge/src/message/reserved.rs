@@ -6,7 +6,7 @@
 //! | --- | --- | --- | --- |
 //! | `weida-`, `x-weida-`, `x_weida_` | peer identity, loop marker, errors | removed | removed |
 //! | `gateway.` | client details for weida peers | removed | removed |
-//! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
+//! | `mqtt.`, `amqp.`, `nats.`, `zmq.`, `kafka.` | protocol-specific fields | removed | kept |
 //! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
 //!
 //! The loop marker (the list of gateways that a message has passed) is accepted from brokers and
@@ -30,7 +30,7 @@ pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
 /// Prefixes that are reserved in both directions.
 const GATEWAY_PREFIXES: [&str; 4] = ["weida-", "x-weida-", "x_weida_", "gateway."];
 /// Prefixes of protocol-specific fields.
-const PROTOCOL_PREFIXES: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
+const PROTOCOL_PREFIXES: [&str; 5] = ["mqtt.", "amqp.", "nats.", "zmq.", "kafka."];
 
 /// Returns whether a header of this name must be removed from a message that travels in the given
 /// direction.

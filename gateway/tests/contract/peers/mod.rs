@@ -3,6 +3,7 @@
 pub(crate) mod amqp091;
 pub(crate) mod amqp10;
 pub(crate) mod http;
+pub(crate) mod kafka;
 pub(crate) mod mqtt;
 pub(crate) mod nats;
 pub(crate) mod weida;
@@ -50,7 +51,7 @@ type Stream = Box<dyn Io>;
 fn listen<F: Future<Output = Option<()>> + Send + 'static>(
     address: SocketAddr,
     script: Script,
-    serve: fn(Stream, Script) -> F,
+    serve: impl Fn(Stream, Script) -> F + Copy + Send + 'static,
 ) -> BoxFuture<'static, JoinSet<()>> {
     Box::pin(async move {
         let (listener, mut task) = (TcpListener::bind(address).await.unwrap(), JoinSet::new());

@@ -1,0 +1,318 @@
+//! The [`Adapter`] for Kafka brokers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, error_span, field};
+use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::status::BrokerStatus;
+use weida_bridge::adapter::{
+    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
+    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Incident, Instance, InstanceCaps,
+    ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics};
+use weida_bridge::metrics::Counter;
+use weida_bridge::{Level, RouteId, TaskScope, report};
+use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, keep_connected};
+
+use crate::client::{Broker, Client, interrupted};
+use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
+use crate::routes::{Sink, Source, reader};
+use crate::topic::{INTERNAL_TOPICS, KAFKA};
+
+/// The status of a route until its first connection attempt finishes.
+const NOT_CONNECTED: &str = "the broker was not reached yet";
+
+/// Returns the adapter for Kafka brokers.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![AnyAdapter::new::<KafkaAdapter>()]
+}
+
+/// Connects routes to a Kafka cluster, each with a client of its own.
+///
+/// A reload that changes the broker or one of its routes restarts all of its clients.
+#[derive(Debug)]
+pub struct KafkaAdapter;
+
+/// The handle to the running clients of one broker.
+#[derive(Debug)]
+pub struct KafkaHandle {
+    /// The records that each source has lost to retention.
+    lost: Vec<(Arc<str>, Counter)>,
+}
+
+impl Component<KafkaAdapter> for KafkaHandle {
+    fn incidents(&self) -> Vec<Incident> {
+        let incident = |(route, lost): &(Arc<str>, Counter)| Incident {
+            code: "records_lost",
+            subject: Arc::clone(route),
+            message: "Kafka deleted records before the route had read them; raise the topic's \
+                      retention, or find out why the route fell behind",
+            count: lost.get(),
+        };
+        self.lost.iter().map(incident).collect()
+    }
+}
+
+impl Adapter for KafkaAdapter {
+    const PROTOCOL: &'static str = "kafka";
+    const TITLE: &'static str = "Kafka";
+    const SCHEMES: &'static [&'static str] = &["kafka", "kafkas"];
+    const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
+    const QUIET_CRATES: &'static [&'static str] = &["krafka"];
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = SourceConfig;
+    type Sink = SinkConfig;
+    type Component = KafkaHandle;
+
+    fn check_instance(
+        instance: &mut Instance<Self>,
+        _settings: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        let (common, section) = (&instance.common, &instance.section);
+        instance.options.check(common, section, out);
+        InstanceCaps::default()
+    }
+
+    fn source_caps(
+        source: &mut SourceConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SourceCaps {
+        source.check(cx.section, out);
+        // There are no filters, because a record can carry the topic that it had before Kafka.
+        SourceCaps {
+            is_queue: true,
+            acks_in_order: true,
+            rejections: Rejections::Unsupported,
+            dead_letter_overflow: DeadLetterOverflow::Block,
+            node: GraphNode::Broker(cx.instance().name.to_string()),
+            initial_status: Some(NOT_CONNECTED),
+            parallel: Support::Yes,
+            ..SourceCaps::new(&KAFKA)
+        }
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        sink.check(cx.section, out);
+        SinkCaps {
+            template: sink.topic.clone(),
+            reserved: INTERNAL_TOPICS,
+            confirms: Level::Accepted,
+            max_ack: (
+                Level::Accepted,
+                "Kafka confirms that all in-sync replicas have a record, without a sync to disk",
+            ),
+            node: GraphNode::Broker(cx.instance().name.to_string()),
+            initial_status: Some(NOT_CONNECTED),
+            parallel: Support::Yes,
+            ..SinkCaps::new(&KAFKA)
+        }
+    }
+
+    fn subscriptions(
+        source: &SourceConfig,
+        _caps: &SourceCaps,
+        _sink: &SinkConfig,
+    ) -> Option<Subscriptions> {
+        Some(Subscriptions {
+            filters: vec![source.topic.clone()],
+            may_have_other_bindings: false,
+        })
+    }
+
+    fn receive_same_messages(first: &SourceConfig, second: &SourceConfig) -> bool {
+        first.topic == second.topic && (first.group.is_none() || first.group != second.group)
+    }
+
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        // Disabled routes keep their groups, and two brokers may be the same cluster.
+        let mut readers: HashMap<_, Vec<_>> = HashMap::new();
+        for spec in &*specs {
+            let sources = spec.sources.iter().chain(&spec.disabled_sources);
+            for source in sources.filter(|source| source.config.group.is_none()) {
+                let topic = source.config.topic.clone();
+                readers.entry(topic).or_default().push(reader(source));
+            }
+            for (index, source) in spec.sources.iter().enumerate() {
+                let mut earlier = spec.sources[..index].iter();
+                if let Some(group) = &source.config.group
+                    && let Some(other) = earlier.find(|other| other.config == source.config)
+                {
+                    report!(out, warning "W015" at source.section.value("group"),
+                        "route `{}` reads this topic in group `{group}` too, so each of the two \
+                         routes gets only some of the partitions", other.spec.route.id;
+                        help: "name another group here, or remove `group`");
+                }
+            }
+        }
+        for source in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
+            if source.config.group.is_none() {
+                source.config.readers = readers[&source.config.topic].as_slice().into();
+            }
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(KafkaHandle, Task), ComponentError> {
+        let broker = Arc::new(broker(spec)?);
+        let (mut ends, mut lost) = (Vec::new(), Vec::new());
+        for endpoint in &spec.sources {
+            let (route, source) = (
+                &endpoint.spec.route.id,
+                Source::new(&cx, &broker, endpoint)?,
+            );
+            lost.push((route.as_str().into(), source.records_lost().clone()));
+            ends.push((Some(route.clone()), End::Source(Box::new(source))));
+        }
+        for endpoint in &spec.sinks {
+            let sink = Box::new(Sink::new(&cx, &broker, endpoint)?);
+            ends.push((Some(endpoint.spec.route.id.clone()), End::Sink(sink)));
+        }
+        if ends.is_empty() {
+            ends.push((None, End::Idle));
+        }
+        let task = Task::new(move |shutdown| run(broker, ends, cx.status, shutdown));
+        Ok((KafkaHandle { lost }, task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        let result = Box::pin(probe(spec)).await;
+        result.unwrap_or_else(|error| {
+            vec![ProbeResult {
+                route: None,
+                result: Err(error),
+            }]
+        })
+    }
+}
+
+fn broker(spec: &ComponentSpec<KafkaAdapter>) -> Result<Broker, ComponentError> {
+    let (instance, drain) = (spec.instance(), spec.settings.drain_timeout);
+    Broker::new(&instance.name, &instance.common, &instance.options, drain)
+}
+
+/// What one client is used for.
+enum End {
+    Source(Box<Source>),
+    Sink(Box<Sink>),
+    /// A broker without routes still reports whether it can be reached.
+    Idle,
+}
+
+struct RouteConnector {
+    broker: Arc<Broker>,
+    end: End,
+}
+
+impl Connector for RouteConnector {
+    type Connection = Client;
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
+        self.broker.connect(url).await
+    }
+
+    async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
+        match &mut self.end {
+            End::Source(source) => Box::pin(source.serve(&client, link)).await,
+            End::Sink(sink) => Box::pin(sink.serve(&client, link)).await,
+            End::Idle => tokio::select! {
+                disconnect = client.watch(&[], || {}) => disconnect,
+                disconnect = interrupted(link) => disconnect,
+            },
+        }
+    }
+
+    fn disconnected(&mut self, _url: &BrokerUrl, disconnect: &Disconnect) {
+        match &mut self.end {
+            End::Source(source) => source.report(Some(disconnect)),
+            End::Sink(sink) => sink.report(Some(disconnect)),
+            End::Idle => {}
+        }
+    }
+}
+
+/// Keeps each client connected until `shutdown`.
+async fn run(
+    broker: Arc<Broker>,
+    ends: Vec<(Option<RouteId>, End)>,
+    status: BrokerStatus,
+    shutdown: CancellationToken,
+) -> Result<(), ComponentError> {
+    let mut scope = TaskScope::new(&shutdown, broker.close_timeout * 2);
+    for (route, end) in ends {
+        let route = route.as_ref().map(field::display);
+        let span = error_span!("broker", broker = %broker.name, route);
+        let (broker, status) = (Arc::clone(&broker), status.connection());
+        let stop = scope.token().clone();
+        let connection = async move {
+            let pool = broker.pool.clone();
+            keep_connected(&mut RouteConnector { broker, end }, &pool, status, &stop).await;
+        };
+        scope.spawn(connection.instrument(span));
+    }
+    // A task ends before the shutdown only if it has panicked.
+    shutdown.run_until_cancelled(scope.join_next()).await;
+    match scope.finish().await.panicked {
+        0 => Ok(()),
+        _ => Err(ComponentError::new("the task of a Kafka client panicked")),
+    }
+}
+
+/// Connects to the first address that works, and looks up the topics of the routes.
+async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, ComponentError> {
+    let broker = broker(spec)?;
+    let mut connected = Err(Disconnect::TIMED_OUT);
+    for url in &broker.urls {
+        connected = Box::pin(broker.connect(url)).await;
+        if connected.is_ok() {
+            break;
+        }
+    }
+    let client = &connected?;
+    let sources = spec.sources.iter();
+    let sources = sources.map(|source| (&source.spec.route.id, &*source.config.topic));
+    let sinks = spec.sinks.iter();
+    let sinks = sinks.filter_map(|sink| Some((&sink.spec.route.id, sink.config.fixed_topic()?)));
+    let topics: Vec<_> = sources.chain(sinks).collect();
+    let mut lookups = Vec::new();
+    for (route, topic) in topics {
+        lookups.push(async move {
+            let refreshed = client.refresh(&[topic]).await;
+            let result = match refreshed.and_then(|()| client.topic(topic)) {
+                Ok(info) => Ok(format!(
+                    "topic `{topic}` exists (partitions: {})",
+                    info.partition_count()
+                )),
+                Err(problem) => Err(ComponentError::new(format!("topic `{topic}`: {problem}"))),
+            };
+            let route = Some(route.clone());
+            ProbeResult { route, result }
+        });
+    }
+    let connection = ProbeResult {
+        route: None,
+        result: Ok(format!(
+            "Kafka cluster (brokers: {})",
+            client.broker_count()
+        )),
+    };
+    Ok([vec![connection], join_all(lookups).await].concat())
+}

@@ -1,0 +1,135 @@
+//! The connection to a Kafka cluster.
+//!
+//! This is the only module that uses the library's unstable interface, which it needs to refresh
+//! and read the cluster's metadata, and to close connections.
+
+mod connect;
+mod error;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use krafka::__private::{kafka_metadata, kafka_pool};
+use krafka::error::ErrorCode;
+use krafka::{Kafka, KrafkaError, TopicInfo};
+use tokio::time::{sleep, timeout};
+use weida_net::{Disconnect, DisconnectKind, OpenConnection};
+
+pub(crate) use self::connect::Broker;
+pub(crate) use self::error::{explain, needs_new_client};
+
+/// How often a client refreshes the metadata of its topics. That is how it notices new topics,
+/// partitions and leaders, and that the cluster cannot be reached.
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Connections to the brokers of one cluster, which the library opens as it needs them.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) kafka: Kafka,
+}
+
+impl Drop for Client {
+    /// Closes the connections, and ends the library's background tasks. That never has to wait.
+    fn drop(&mut self) {
+        kafka_pool(&self.kafka).close_all().now_or_never();
+    }
+}
+
+impl Client {
+    pub(crate) fn broker_count(&self) -> usize {
+        kafka_metadata(&self.kafka).brokers().len()
+    }
+
+    /// Fetches the metadata of the brokers and of `topics`. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if no broker responds, or if they refuse the login.
+    pub(crate) async fn refresh(&self, topics: &[&str]) -> Result<(), Disconnect> {
+        let metadata = kafka_metadata(&self.kafka);
+        match metadata.force_refresh(Some(topics)).await {
+            // The library has asked one broker, and now knows that its connection is broken.
+            Err(error) if error.is_retriable() => metadata.force_refresh(Some(topics)).await,
+            result => result,
+        }
+        .map_err(|error| explain(&error))
+    }
+
+    /// Refreshes `topics` and calls `refreshed`, again and again, until that fails. Cancel safe.
+    pub(crate) async fn watch(&self, topics: &[&str], mut refreshed: impl FnMut()) -> Disconnect {
+        loop {
+            if let Err(disconnect) = self.refresh(topics).await {
+                return disconnect;
+            }
+            refreshed();
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// Returns a topic as of the last refresh, or the reason why it cannot be used.
+    pub(crate) fn topic(&self, name: &str) -> Result<Arc<TopicInfo>, Disconnect> {
+        let metadata = kafka_metadata(&self.kafka);
+        let info = metadata.topic_arc(name);
+        info.filter(|info| info.partition_count() > 0)
+            .ok_or_else(|| {
+                let code = metadata.topic_error(name);
+                let code = code.unwrap_or(ErrorCode::UnknownTopicOrPartition);
+                explain(&KrafkaError::broker(code, format!("topic {name}")))
+            })
+    }
+
+    /// Looks for the reason why a partition does not confirm records. The library retries such
+    /// failures without reporting them.
+    pub(crate) async fn diagnose(&self, topic: &str, partition: i32) -> Option<Disconnect> {
+        let info = match self.topic(topic) {
+            Ok(info) => info,
+            Err(problem) => return Some(problem),
+        };
+        let Some(leader) = info.leader(partition) else {
+            let detail = format!("partition {topic}-{partition}");
+            let code = ErrorCode::LeaderNotAvailable;
+            return Some(explain(&KrafkaError::broker(code, detail)));
+        };
+        // A leader that is merely slow is not a reason.
+        if let Ok(Err(problem)) = timeout(REFRESH_INTERVAL, self.reach(leader)).await {
+            return Some(problem);
+        }
+        let partition = info.partition(partition)?;
+        let (in_sync, all) = (partition.isr.len(), partition.replicas.len());
+        (in_sync < all).then(|| {
+            let detail = format!(
+                "{in_sync} of the {all} replicas of {topic}-{} are in sync",
+                partition.partition
+            );
+            explain(&KrafkaError::broker(ErrorCode::NotEnoughReplicas, detail))
+        })
+    }
+
+    /// Connects to the address that a broker advertises.
+    async fn reach(&self, id: i32) -> Result<(), Disconnect> {
+        let metadata = kafka_metadata(&self.kafka);
+        let Err(error) = metadata.get_broker_connection(id).await else {
+            return Ok(());
+        };
+        let problem = explain(&error);
+        Err(match metadata.broker(id) {
+            Some(broker) if !needs_new_client(&problem) => Disconnect::new(
+                DisconnectKind::Unreachable,
+                "a broker cannot be reached at its advertised address",
+            )
+            .with_detail(format!(
+                "broker {id} at {}: {error}; if it is running, correct its `advertised.listeners`",
+                broker.address()
+            )),
+            Some(_) | None => problem,
+        })
+    }
+}
+
+/// Completes when the client must stop. Cancel safe.
+pub(crate) async fn interrupted(link: OpenConnection<'_>) -> Disconnect {
+    tokio::select! {
+        () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
+        () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+    }
+}

@@ -1,0 +1,19 @@
+//! The Kafka adapter of the weida gateway.
+//!
+//! A route's destination is an idempotent producer, and its source is a member of a consumer group.
+//! The `krafka` crate implements the protocol. `docs/protocols/kafka.md` in the repository describes
+//! the behaviour, and `docs/decisions/0065-kafka-client.md` explains how the library is used.
+
+mod adapter;
+mod client;
+mod config;
+pub mod metrics;
+mod routes;
+mod setup;
+mod state;
+mod topic;
+
+pub use self::adapter::{KafkaAdapter, KafkaHandle, adapters};
+pub use self::config::{
+    BrokerOptions, Compression, KafkaOptions, Mechanism, SinkConfig, SourceConfig,
+};

@@ -1,0 +1,304 @@
+//! Converts between Kafka records and envelopes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use data_encoding::BASE64URL_NOPAD;
+use krafka::{ConsumerRecord, Record};
+use tokio::time::Instant;
+use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_bridge::message::names::syntax::STORED;
+use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::{Envelope, HeaderType, HeadersError, Topic, Trace, Via, WEIDA};
+use weida_core::TraceContext;
+use weida_core::trace::fit_tracestate;
+
+use crate::topic::KAFKA;
+
+const CONTENT_TYPE: &str = "content-type";
+const TRACEPARENT: &str = "traceparent";
+const TRACESTATE: &str = "tracestate";
+const VIA: &str = "weida-via";
+/// Marks a message that stands for a null value. Other protocols carry it as an ordinary header.
+const TOMBSTONE: &str = "kafka-tombstone";
+
+/// The Kafka topic from which a message was read.
+pub(super) const SOURCE_TOPIC: &str = "kafka.topic";
+const TIMESTAMP: &str = "kafka.timestamp";
+/// The ordering key of a record that has no key.
+const KEYLESS: &str = "kafka.keyless";
+/// Keeps the place and the spelling of a header whose value has its own field in the envelope.
+const PLACEHOLDER: &str = "kafka.header";
+
+// The codes that the AMQP adapter uses for the same kinds of values.
+const BINARY: HeaderType = HeaderType::from_code(b'x');
+const OCTETS: HeaderType = HeaderType::from_code(b'S');
+const NULL: HeaderType = HeaderType::from_code(b'V');
+
+/// Converts a record. After an error, the envelope has the parts that could be converted.
+pub(super) fn to_envelope(
+    record: &ConsumerRecord,
+    now: Instant,
+) -> (Envelope, Result<(), HeadersError>) {
+    // A slice would keep the whole response in memory for as long as the message waits.
+    let payload = Bytes::copy_from_slice(record.value.as_deref().unwrap_or_default());
+    let topic = Topic::new(&KAFKA, Arc::clone(&record.topic));
+    let mut envelope = Envelope::new(topic, payload, now);
+    envelope.redeliverable = true;
+    envelope.ordering_key = Some(match &record.key {
+        Some(key) => Bytes::copy_from_slice(key),
+        None => format!("{}-{}", record.topic, record.partition).into(),
+    });
+    let result =
+        read_headers(record, &mut envelope).and_then(|()| add_origin(record, &mut envelope));
+    (envelope, result)
+}
+
+fn read_headers(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), HeadersError> {
+    for (name, value) in &record.headers {
+        let text = value
+            .as_deref()
+            .and_then(|value| str::from_utf8(value).ok());
+        if is_reserved(name, HeaderDirection::Weida) {
+            match (name.as_str(), text) {
+                (VIA, Some(text)) => envelope.via = Via::parse(text).unwrap_or_default(),
+                (_, Some(text)) => restore_topic(name, text, envelope),
+                (_, None) => {}
+            }
+            continue;
+        }
+        match (text, value) {
+            (Some(text), _) if read_property(name, text, envelope) => {
+                envelope.headers.push(PLACEHOLDER, name)?;
+            }
+            (Some(text), _) => envelope.headers.push(name, text)?,
+            (None, Some(bytes)) => {
+                let text = BASE64URL_NOPAD.encode(bytes);
+                envelope.headers.push_typed(name, text, BINARY)?;
+            }
+            (None, None) => envelope.headers.push_typed(name, "", NULL)?,
+        }
+    }
+    if record.value.is_none() {
+        envelope.headers.push(TOMBSTONE, "true")?;
+    }
+    Ok(())
+}
+
+/// Applies a header such as `weida-mqtt-topic`.
+fn restore_topic(name: &str, text: &str, envelope: &mut Envelope) {
+    let protocol = name.strip_prefix("weida-");
+    let protocol = protocol.and_then(|rest| rest.strip_suffix("-topic"));
+    if let Some((_, syntax)) = STORED.iter().find(|(known, _)| Some(*known) == protocol) {
+        envelope.topic = Topic::new(syntax, text);
+    }
+}
+
+/// Stores a header in its own field of the envelope, and returns whether it has one. Repeated and
+/// invalid values stay ordinary headers.
+fn read_property(name: &str, text: &str, envelope: &mut Envelope) -> bool {
+    match (name, &mut envelope.trace) {
+        (TRACEPARENT, trace @ None) if TraceContext::parse_traceparent(text).is_ok() => {
+            let (parent, state) = (text.to_owned(), None);
+            *trace = Some(Box::new(Trace { parent, state }));
+        }
+        (TRACESTATE, Some(trace))
+            if trace.state.is_none() && fit_tracestate(text) == Some(text) =>
+        {
+            trace.state = Some(text.to_owned());
+        }
+        _ if name.eq_ignore_ascii_case(CONTENT_TYPE)
+            && envelope.content_type.is_none()
+            && text.len() <= MAX_CONTENT_TYPE_BYTES =>
+        {
+            envelope.content_type = Some(text.into());
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Adds the `kafka.*` headers that describe the record.
+fn add_origin(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), HeadersError> {
+    let (headers, mut digits) = (&mut envelope.headers, itoa::Buffer::new());
+    headers.push(SOURCE_TOPIC, &*record.topic)?;
+    headers.push("kafka.partition", digits.format(record.partition))?;
+    headers.push("kafka.offset", digits.format(record.offset))?;
+    headers.push(TIMESTAMP, digits.format(record.timestamp))?;
+    match (&record.key, str::from_utf8(key(&envelope.ordering_key))) {
+        (Some(_), Ok(text)) => headers.push("kafka.key", text),
+        (None, Ok(text)) => headers.push(KEYLESS, text),
+        (_, Err(_)) => Ok(()),
+    }
+}
+
+fn key(ordering_key: &Option<Bytes>) -> &[u8] {
+    ordering_key.as_deref().unwrap_or_default()
+}
+
+/// Returns the text of a message's ordering key, which selects the partition.
+pub(super) fn ordering_key(envelope: &Envelope) -> &[u8] {
+    let topic = envelope.topic.as_str().as_bytes();
+    envelope.ordering_key.as_deref().unwrap_or(topic)
+}
+
+/// Converts the messages of one sink.
+#[derive(Debug, Default)]
+pub(super) struct RecordEncoder {
+    /// The previous loop marks and their text, which rarely change within a route.
+    via: (Via, Bytes),
+}
+
+impl RecordEncoder {
+    pub(super) fn encode(&mut self, topic: &str, envelope: &Envelope) -> Record {
+        let text = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
+        let mut record = Record::new(topic, envelope.payload.clone());
+        let key = ordering_key(envelope);
+        let copy = || Bytes::copy_from_slice(key);
+        record.key = Some(envelope.ordering_key.clone().unwrap_or_else(copy));
+        let trace = envelope.trace.as_deref();
+        let mut properties = [
+            (CONTENT_TYPE, envelope.content_type.as_deref()),
+            (TRACEPARENT, trace.map(|trace| &*trace.parent)),
+            (TRACESTATE, trace.and_then(|trace| trace.state.as_deref())),
+        ];
+        let (mut headers, mut source_topic) = (Vec::new(), None);
+        for (name, value, value_type) in envelope.headers.iter_typed() {
+            match name {
+                PLACEHOLDER => {
+                    let mut named = properties.iter_mut();
+                    let property = named.find(|(name, _)| name.eq_ignore_ascii_case(value));
+                    if let Some(content) = property.and_then(|(_, content)| content.take()) {
+                        headers.push((value.to_owned(), text(content)));
+                    }
+                }
+                TOMBSTONE if value == "true" && envelope.payload.is_empty() => record.value = None,
+                KEYLESS if value.as_bytes() == key => record.key = None,
+                TIMESTAMP => record.timestamp = value.parse().ok().filter(|time| *time >= 0),
+                SOURCE_TOPIC => source_topic = Some(value),
+                _ if is_reserved(name, HeaderDirection::Weida) => {
+                    if let Some(detail) = name.strip_prefix("gateway.") {
+                        headers.push((format!("weida-{detail}"), text(value)));
+                    }
+                }
+                _ => headers.push((name.to_owned(), header_value(value, value_type))),
+            }
+        }
+        for (name, content) in properties {
+            headers.extend(content.map(|content| (name.to_owned(), text(content))));
+        }
+        if source_topic != Some(envelope.topic.as_str()) {
+            headers.extend(topic_header(&envelope.topic));
+        }
+        if let Some(peer) = envelope.peer_text() {
+            headers.push(("weida-peer".to_owned(), text(&peer)));
+        }
+        if !envelope.via.is_empty() {
+            if self.via.0 != envelope.via {
+                self.via = (envelope.via.clone(), envelope.via.to_string().into());
+            }
+            headers.push((VIA.to_owned(), Some(self.via.1.clone())));
+        }
+        if let Some(dead_letter) = &envelope.dead_letter {
+            let details = dead_letter.headers("weida-");
+            headers.extend(details.map(|(name, value)| (name, Some(value.into()))));
+        }
+        record.headers = headers;
+        record
+    }
+}
+
+fn header_value(text: &str, value_type: HeaderType) -> Option<Bytes> {
+    let decoded = match value_type {
+        NULL => return None,
+        BINARY | OCTETS => BASE64URL_NOPAD.decode(text.as_bytes()).ok(),
+        _ => None,
+    };
+    Some(decoded.map_or_else(|| Bytes::copy_from_slice(text.as_bytes()), Bytes::from))
+}
+
+/// Returns the header from which a Kafka source restores the topic.
+fn topic_header(topic: &Topic) -> Option<(String, Option<Bytes>)> {
+    let known = STORED.iter().find(|(_, syntax)| *syntax == topic.syntax());
+    let (protocol, name) = match known {
+        Some((protocol, _)) => (*protocol, Bytes::copy_from_slice(topic.as_str().as_bytes())),
+        None => ("weida", topic.to_syntax(&WEIDA.unbounded()).ok()?.into()),
+    };
+    Some((["weida-", protocol, "-topic"].concat(), Some(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_bridge::message::names::syntax::MQTT;
+
+    use super::*;
+
+    const PARENT: &[u8] = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+    fn header(name: &str, value: Option<&'static [u8]>) -> (String, Option<Bytes>) {
+        (name.to_owned(), value.map(Bytes::from_static))
+    }
+
+    fn read(record: &ConsumerRecord) -> Envelope {
+        let (envelope, result) = to_envelope(record, Instant::now());
+        result.unwrap();
+        envelope
+    }
+
+    #[test]
+    fn record_is_unchanged_between_two_topics() {
+        let bytes = |bytes: &'static [u8]| Some(Bytes::from_static(bytes));
+        for (key, value) in [
+            (bytes(b"\xff"), None),
+            (None, bytes(b"")),
+            (bytes(b""), bytes(b"text")),
+        ] {
+            let mut record = ConsumerRecord::new("in", 2, 7, key, value);
+            record.timestamp = 1_700_000_000_000;
+            record.headers = vec![
+                header("tag", Some(b"b")),
+                header("Content-Type", Some(b"text/plain")),
+                header("binary", Some(b"\xff\0")),
+                header("traceparent", Some(PARENT)),
+                header("null", None),
+                header("content-type", Some(b"again")),
+                header("tag", Some(b"")),
+            ];
+            let envelope = read(&record);
+            assert_eq!(envelope.content_type.as_deref(), Some("text/plain"));
+            assert!(envelope.trace.is_some());
+            let copy = RecordEncoder::default().encode("out", &envelope);
+            assert_eq!((copy.key, copy.value), (record.key, record.value));
+            assert_eq!(copy.headers, record.headers);
+            assert_eq!(copy.timestamp, Some(record.timestamp));
+        }
+    }
+
+    #[test]
+    fn message_gets_its_topic_back() {
+        let topic = Topic::new(&MQTT, "plant//v1.0/100%");
+        let mut sent = Envelope::new(topic, "21.5".into(), Instant::now());
+        sent.via.push([7; 8]).unwrap();
+        let written = RecordEncoder::default().encode("readings", &sent);
+        assert_eq!(written.key.as_deref(), Some(&b"plant//v1.0/100%"[..]));
+        let mut record = ConsumerRecord::new("readings", 0, 0, written.key, written.value);
+        record.headers = written.headers;
+        let back = read(&record);
+        assert_eq!((back.topic, back.via), (sent.topic, sent.via));
+    }
+
+    #[test]
+    fn producer_cannot_set_the_fields_of_the_gateway() {
+        let mut record = ConsumerRecord::new("in", 3, 0, None, Some("x".into()));
+        let names = [
+            "weida-peer",
+            "mqtt.retain",
+            "kafka.key",
+            "gateway.principal",
+        ];
+        record.headers = names.map(|name| header(name, Some(b"forged"))).into();
+        let envelope = read(&record);
+        assert!(envelope.headers.iter().all(|(_, value)| value != "forged"));
+        assert_eq!(ordering_key(&envelope), b"in-3");
+    }
+}

@@ -1,0 +1,274 @@
+//! Writes a route's messages to Kafka with an idempotent producer.
+//!
+//! The library retries a batch for up to two minutes, and Kafka discards the copies. When it gives a
+//! batch up, it goes on with the next one of the partition, which would break the order. So the
+//! [`Outbox`] passes it one batch per partition at a time.
+
+mod inspect;
+mod outbox;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use krafka::CloseOptions;
+use krafka::producer::Producer;
+use tokio::time::{Instant, sleep_until};
+use weida_bridge::adapter::status::BrokerState;
+use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
+use weida_bridge::engine::Ordering;
+use weida_bridge::{Delivery, DropCause, Outcome, Route, SinkHandle};
+use weida_net::{Disconnect, OpenConnection};
+
+use self::inspect::{Inspection, inspect};
+use self::outbox::{BatchResult, Outbox};
+use super::ReportedState;
+use super::headers::SOURCE_TOPIC;
+use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
+use crate::config::{Compression, SinkConfig};
+use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
+
+/// How long the library retries a batch.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a producer with unconfirmed batches waits for a cluster that cannot be reached. Kafka
+/// cannot tell that the next producer's batches are copies of them.
+const KEEP_PRODUCER: Duration = Duration::from_secs(60);
+/// The most messages to take from the route at once.
+const RECEIVE_BATCH: usize = 1024;
+
+/// The destination of one route.
+pub(crate) struct Sink {
+    handle: SinkHandle,
+    route: Route,
+    /// The topic, if it is the same for all messages.
+    fixed_topic: Option<Arc<str>>,
+    has_total_order: bool,
+    broker: Arc<Broker>,
+    state: ReportedState,
+}
+
+impl Sink {
+    pub(crate) fn new(
+        cx: &ComponentContext,
+        broker: &Arc<Broker>,
+        endpoint: &RouteEndSpec<SinkConfig>,
+    ) -> Result<Self, ComponentError> {
+        let fixed_topic = endpoint.config.fixed_topic();
+        let topic = fixed_topic.map(|topic| format!(", topic {topic:?}"));
+        let target = format!("broker {:?}{}", broker.name, topic.unwrap_or_default());
+        Ok(Self {
+            handle: cx.sink(&endpoint.spec.route.id)?,
+            route: endpoint.spec.sink_route(),
+            fixed_topic: fixed_topic.map(Arc::from),
+            has_total_order: endpoint.spec.ordering == Ordering::Total,
+            broker: Arc::clone(broker),
+            state: ReportedState::new(target),
+        })
+    }
+
+    /// Shows a problem in the route's status, or that there is none.
+    pub(crate) fn report(&mut self, problem: Option<&Disconnect>) {
+        if let Some(state) = self.state.update(problem) {
+            self.handle.set_state(state);
+        }
+    }
+
+    /// Writes messages until the client fails or must stop.
+    pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
+        let producer = tokio::select! {
+            producer = self.open(client) => producer,
+            disconnect = interrupted(link) => return disconnect,
+        };
+        let producer = match producer {
+            Ok(producer) => producer,
+            Err(disconnect) => return disconnect,
+        };
+        let in_flight = link.status.broker().in_flight().clone();
+        let completer = self.handle.completer();
+        let mut outbox = Outbox::new(completer, &self.route, self.has_total_order, in_flight);
+        let disconnect = self.write(client, &producer, &mut outbox, link).await;
+        // A producer that is only dropped keeps sending.
+        let at_once = CloseOptions::new().timeout(Duration::ZERO);
+        drop(producer.close_with(at_once).await);
+        outbox.abandon(&disconnect);
+        disconnect
+    }
+
+    async fn open(&self, client: &Client) -> Result<Producer, Disconnect> {
+        let compression = match self.broker.options.kafka.compression {
+            Compression::None => krafka::Compression::None,
+            Compression::Gzip => krafka::Compression::Gzip,
+            Compression::Snappy => krafka::Compression::Snappy,
+            Compression::Lz4 => krafka::Compression::Lz4,
+        };
+        // The outbox decides where a batch ends and when it is sent, and the route bounds memory.
+        let builder = (client.kafka.producer())
+            .compression(compression)
+            .batch_size(16 << 20)
+            .linger(Duration::from_secs(1))
+            .buffer_memory(usize::MAX >> 4)
+            .max_block(Duration::from_secs(1))
+            .delivery_timeout(DELIVERY_TIMEOUT.max(self.broker.request_timeout() * 2))
+            .metrics_push(false);
+        tokio::select! {
+            producer = builder.build() => producer.map_err(|error| explain(&error)),
+            disconnect = client.watch(&[], || {}) => Err(disconnect),
+        }
+    }
+
+    async fn write(
+        &mut self,
+        client: &Client,
+        producer: &Producer,
+        outbox: &mut Outbox,
+        link: OpenConnection<'_>,
+    ) -> Disconnect {
+        let mut batches = FuturesUnordered::new();
+        let mut inspection: Fuse<BoxFuture<'_, Inspection>> = Fuse::terminated();
+        let mut interruption = std::pin::pin!(interrupted(link));
+        let mut timer = std::pin::pin!(sleep_until(Instant::now()));
+        let (mut deliveries, mut is_closed) = (Vec::new(), false);
+        let (mut ending, mut unreachable_since) = (None, None);
+        loop {
+            let mut is_due = false;
+            tokio::select! {
+                biased;
+                disconnect = &mut interruption, if ending.is_none() => {
+                    ending = Some(disconnect);
+                    timer.as_mut().reset(Instant::now() + self.broker.close_timeout);
+                }
+                () = &mut timer => match ending {
+                    Some(disconnect) => return disconnect,
+                    None => {
+                        is_due = true;
+                        timer.as_mut().reset(Instant::now() + REFRESH_INTERVAL);
+                    }
+                },
+                result = &mut inspection, if !inspection.is_terminated() => {
+                    if let Err(end) = self.apply(result, outbox, &mut unreachable_since, link) {
+                        return ending.unwrap_or(end);
+                    }
+                }
+                Some(result) = batches.next() => {
+                    outbox.finish(result);
+                    // The batches of one request finish together, and so start together.
+                    while let Some(Some(result)) = batches.next().now_or_never() {
+                        outbox.finish(result);
+                    }
+                }
+                received = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH),
+                    if !is_closed && ending.is_none() => is_closed = received.is_none(),
+            }
+            if !is_closed && ending.is_none() && deliveries.is_empty() {
+                let more = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH);
+                is_closed = more.now_or_never() == Some(None);
+            }
+            for delivery in deliveries.drain(..) {
+                self.enqueue(delivery, outbox);
+            }
+            if inspection.is_terminated() && (is_due || outbox.has_unknown_topics()) {
+                let request = outbox.inspection(is_due, self.fixed_topic.as_ref());
+                inspection = inspect(client, request).boxed().fuse();
+            }
+            match send(producer, outbox).await {
+                Ok(sent) => batches.extend(sent),
+                Err(error) => return ending.unwrap_or_else(|| explain(&error)),
+            }
+            if let Some(disconnect) = ending.take_if(|_| outbox.is_empty()) {
+                return disconnect;
+            }
+        }
+    }
+
+    fn enqueue(&self, delivery: Delivery, outbox: &mut Outbox) {
+        if let Some(topic) = &self.fixed_topic {
+            return outbox.push(topic, delivery);
+        }
+        let envelope = &delivery.envelope;
+        let name = match envelope.headers.get(SOURCE_TOPIC) {
+            Some(topic) if self.route.topic.is_identity() && !topic.starts_with('_') => {
+                Ok(topic.to_owned())
+            }
+            Some(_) | None => self.route.destination_name(envelope, &INTERNAL_TOPICS),
+        };
+        let (cause, reason) = match name {
+            Ok(name) if is_topic_name(&name) => return outbox.push(&name, delivery),
+            Ok(name) => (
+                DropCause::BadName,
+                format!("{name:?} is not a Kafka topic: {TOPIC_RULE}"),
+            ),
+            Err(error) => (error.cause, error.reason),
+        };
+        self.handle
+            .fail(delivery.id, Outcome::Dropped(cause), reason);
+    }
+
+    /// Applies what an inspection has found. Fails if the producer must be replaced.
+    fn apply(
+        &mut self,
+        inspection: Inspection,
+        outbox: &mut Outbox,
+        unreachable_since: &mut Option<Instant>,
+        link: OpenConnection<'_>,
+    ) -> Result<(), Disconnect> {
+        let findings = match inspection {
+            Ok(findings) => findings,
+            Err(problem) => {
+                let waited = unreachable_since.get_or_insert_with(Instant::now).elapsed();
+                if needs_new_client(&problem) || !outbox.has_batches() || waited > KEEP_PRODUCER {
+                    return Err(problem);
+                }
+                let reason = Some(problem.to_string().into());
+                link.status.set(BrokerState::Connecting, reason);
+                self.report(Some(&problem));
+                return Ok(());
+            }
+        };
+        if unreachable_since.take().is_some() {
+            link.status.set_connected(None);
+        }
+        let mut problem = findings.stall;
+        for (name, layout) in findings.topics {
+            if self.fixed_topic.is_some()
+                && let Err(missing) = &layout
+            {
+                problem = Some(missing.clone());
+            }
+            outbox.set_layout(name, layout)?;
+        }
+        self.report(problem.as_ref());
+        problem.filter(needs_new_client).map_or(Ok(()), Err)
+    }
+}
+
+/// Passes the next batch of each idle partition to the producer.
+async fn send(
+    producer: &Producer,
+    outbox: &mut Outbox,
+) -> krafka::Result<Vec<BoxFuture<'static, BatchResult>>> {
+    let mut batches: Vec<BoxFuture<'_, _>> = Vec::new();
+    while let Some((topic, partition, records)) = outbox.next_batch() {
+        let mut confirmations = Vec::with_capacity(records.len());
+        for record in records {
+            confirmations.push(producer.enqueue(record).await?);
+        }
+        batches.push(Box::pin(async move {
+            let mut errors = Vec::new();
+            for (index, confirmation) in confirmations.into_iter().enumerate() {
+                errors.extend(confirmation.await.err().map(|error| (index, error)));
+            }
+            BatchResult {
+                topic,
+                partition,
+                errors,
+            }
+        }));
+    }
+    if !batches.is_empty() {
+        // The first poll closes the batches. The rest would only wait for them.
+        drop(producer.flush().now_or_never());
+    }
+    Ok(batches)
+}

@@ -1,0 +1,259 @@
+//! Reads a topic into a route, as a member of a consumer group.
+//!
+//! ```text
+//!   ┌─> wait for the topic and the route ─> join ─> read an assignment ─┐ rebalance
+//!   │                                                 │   ^─────────────┘
+//!   └── leave <── the route is suspended, or the topic has changed
+//! ```
+//!
+//! One of the library's consumers keeps the membership and commits. It has all partitions paused,
+//! so it is polled no matter how slow the route is. Other consumers, without a group, fetch.
+
+mod assignment;
+mod fetcher;
+mod group;
+mod member;
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use krafka::TopicInfo;
+use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
+use weida_bridge::metrics::Counter;
+use weida_bridge::{GatewayId, SourceHandle};
+use weida_net::{Disconnect, DisconnectKind, OpenConnection};
+
+use self::assignment::Assignment;
+use self::member::{Member, Rebalance};
+use super::ReportedState;
+use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted};
+use crate::config::SourceConfig;
+use crate::metrics::{ASSIGNMENTS, RECORDS_LOST};
+use crate::state::group::Reader;
+
+const JOINING: Disconnect = Disconnect::new(
+    DisconnectKind::Stalled,
+    "waiting to join the consumer group",
+);
+
+/// Describes a route for the choice of its default group.
+pub(crate) fn reader(endpoint: &RouteEndSpec<SourceConfig>) -> Reader {
+    let (broker, destination) = (&endpoint.instance, &endpoint.spec.destination);
+    let digest = Sha256::digest(format!("{broker} {destination}"));
+    Reader {
+        route: endpoint.spec.route.id.as_str().to_owned(),
+        destination: data_encoding::HEXLOWER.encode(&digest[..4]),
+    }
+}
+
+/// The source of one route.
+pub(crate) struct Source {
+    handle: SourceHandle,
+    broker: Arc<Broker>,
+    /// Has a `group` once the default one has been chosen.
+    config: SourceConfig,
+    reader: Reader,
+    gateway_id: GatewayId,
+    state: ReportedState,
+    assignments: Counter,
+    records_lost: Counter,
+}
+
+/// What the latest look at the partitions' ends has shown.
+#[derive(Debug, Default)]
+struct Ends {
+    offsets: HashMap<i32, i64>,
+    problem: Option<Disconnect>,
+}
+
+/// What a source works with for as long as its client lasts.
+struct Session<'a> {
+    client: &'a Client,
+    topic: &'a str,
+    group: &'a str,
+    /// Changes after each refresh of the client's metadata.
+    refreshed: watch::Receiver<()>,
+    ends: watch::Receiver<Ends>,
+    stop: &'a CancellationToken,
+}
+
+impl Source {
+    pub(crate) fn new(
+        cx: &ComponentContext,
+        broker: &Arc<Broker>,
+        endpoint: &RouteEndSpec<SourceConfig>,
+    ) -> Result<Self, ComponentError> {
+        let route = &endpoint.spec.route.id;
+        let labels = [("broker", &*broker.name), ("route", route.as_str())];
+        let metrics = cx.metrics.with_labels(&labels);
+        let target = format!(
+            "broker {:?}, topic {:?}",
+            broker.name, endpoint.config.topic
+        );
+        let mut source = Self {
+            handle: cx.source(route)?,
+            broker: Arc::clone(broker),
+            config: endpoint.config.clone(),
+            reader: reader(endpoint),
+            gateway_id: cx.process.gateway_id,
+            state: ReportedState::new(target),
+            assignments: metrics.counter(&ASSIGNMENTS),
+            records_lost: metrics.counter(&RECORDS_LOST),
+        };
+        if let Some(group) = &endpoint.config.group {
+            source.set_group(group);
+        }
+        Ok(source)
+    }
+
+    pub(crate) const fn records_lost(&self) -> &Counter {
+        &self.records_lost
+    }
+
+    /// Shows a problem in the route's status, or that there is none.
+    pub(crate) fn report(&mut self, problem: Option<&Disconnect>) {
+        if let Some(state) = self.state.update(problem) {
+            self.handle.set_state(state);
+        }
+    }
+
+    fn set_group(&mut self, group: &str) {
+        self.state.target += &format!(", group {group:?}");
+        self.config.group = Some(group.to_owned());
+    }
+
+    async fn group(&mut self, client: &Client) -> Result<String, Disconnect> {
+        if let Some(group) = &self.config.group {
+            return Ok(group.clone());
+        }
+        let group =
+            group::default_name(client, self.gateway_id, &self.config, &self.reader).await?;
+        self.set_group(&group);
+        Ok(group)
+    }
+
+    /// Reads records until the client fails or must stop.
+    pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
+        let topic = &*self.config.topic.clone();
+        let (topics, close_timeout) = ([topic], self.broker.close_timeout);
+        let (on_refresh, refreshed) = watch::channel(());
+        let mut failure = pin!(async {
+            tokio::select! {
+                disconnect = client.watch(&topics, || on_refresh.send_replace(())) => disconnect,
+                disconnect = interrupted(link) => disconnect,
+            }
+        });
+        let group = tokio::select! {
+            group = self.group(client) => group,
+            disconnect = &mut failure => return disconnect,
+        };
+        let group = match &group {
+            Ok(group) => group,
+            Err(disconnect) => return disconnect.clone(),
+        };
+        let ((on_ends, ends), stop) = (watch::channel(Ends::default()), CancellationToken::new());
+        let mut session = Session {
+            client,
+            topic,
+            group,
+            refreshed,
+            ends,
+            stop: &stop,
+        };
+        let lag = self.handle.fork();
+        let mut consuming = Box::pin(self.consume(&mut session));
+        let (disconnect, is_consuming) = tokio::select! {
+            disconnect = &mut consuming => (disconnect, false),
+            disconnect = &mut failure => (disconnect, true),
+            disconnect = group::watch_lag(client, topic, group, lag, on_ends) => (disconnect, true),
+        };
+        if is_consuming {
+            stop.cancel();
+            drop(timeout(close_timeout, &mut consuming).await);
+        }
+        drop(consuming);
+        self.handle.reset();
+        disconnect
+    }
+
+    async fn consume(&mut self, session: &mut Session<'_>) -> Disconnect {
+        while let Some(topic) = self.wait_until_ready(session).await {
+            if let Err(disconnect) = Box::pin(self.be_member(session, &topic)).await {
+                return disconnect;
+            }
+        }
+        Disconnect::SHUTDOWN
+    }
+
+    /// Returns the topic once it exists and the route takes messages, or `None` to stop.
+    async fn wait_until_ready(&mut self, session: &mut Session<'_>) -> Option<Arc<TopicInfo>> {
+        let mut acks = Vec::new();
+        while !session.stop.is_cancelled() {
+            // A poll updates `is_suspended`.
+            self.handle.acks(&mut acks).now_or_never();
+            match session.client.topic(session.topic) {
+                Ok(topic) if !self.handle.is_suspended() => return Some(topic),
+                topic => self.report(topic.err().as_ref()),
+            }
+            tokio::select! {
+                () = session.stop.cancelled() => {}
+                Ok(()) = session.refreshed.changed() => {}
+                () = self.handle.acks(&mut acks) => {}
+            }
+        }
+        None
+    }
+
+    /// Joins the group, reads one assignment after another, and leaves the group.
+    async fn be_member(
+        &mut self,
+        session: &mut Session<'_>,
+        topic: &TopicInfo,
+    ) -> Result<(), Disconnect> {
+        let (member, mut rebalances) = Member::new(session.client, session.group).await?;
+        let reading = async {
+            let mut next = None;
+            loop {
+                let partitions = match next.take() {
+                    Some(Rebalance::Assigned(partitions, _done)) => {
+                        member.pause(session.topic, &partitions).await;
+                        partitions
+                    }
+                    Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => continue,
+                    None => {
+                        tokio::select! {
+                            () = session.stop.cancelled() => return Ok(()),
+                            Some(rebalance) = rebalances.recv() => next = Some(rebalance),
+                            () = sleep(REFRESH_INTERVAL) => self.report(Some(&JOINING)),
+                        }
+                        continue;
+                    }
+                };
+                self.assignments.inc();
+                let (group, count) = (session.group, partitions.len());
+                info!(group, partitions = count, "joined the consumer group");
+                let loading = Assignment::load(self, session, &member, topic, partitions);
+                let mut assignment = loading.await?;
+                next = assignment.read(&mut rebalances).await?;
+                if next.is_none() {
+                    return Ok(());
+                }
+            }
+        };
+        let result = tokio::select! {
+            result = Box::pin(reading) => result,
+            error = Box::pin(member.keep_alive(&topic.name)) => Err(explain(&error)),
+        };
+        drop(rebalances);
+        self.handle.reset();
+        member.leave().await;
+        result
+    }
+}

@@ -1,0 +1,167 @@
+//! Reads the committed offsets of consumer groups.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use krafka::admin::ListConsumerGroupOffsetsOptions;
+use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
+use krafka::error::ErrorCode;
+use krafka::{KrafkaError, TopicInfo};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use weida_bridge::{GatewayId, SourceHandle};
+use weida_net::Disconnect;
+
+use super::Ends;
+use crate::client::{Client, REFRESH_INTERVAL, explain, needs_new_client};
+use crate::config::SourceConfig;
+use crate::state::group::{CommitNote, GroupUse, Reader, choose};
+
+/// How long the group's coordinator may take, which includes its election.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
+/// The search for a route's group ends after this many unused numbers more than there are routes.
+/// Kafka forgets the groups of removed routes, which leaves gaps.
+const MAX_GAP: usize = 3;
+/// The timestamps that select the ends of a partition.
+const OLDEST: i64 = -2;
+const NEWEST: i64 = -1;
+
+/// A committed offset, and the note that came with it.
+type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
+
+async fn committed(
+    client: &Client,
+    group: &str,
+    topic: &str,
+    partitions: Option<&[i32]>,
+) -> krafka::Result<Committed> {
+    let mut options = ListConsumerGroupOffsetsOptions::default().timeout(COORDINATOR_TIMEOUT);
+    if let Some(partitions) = partitions {
+        let name = |index: &i32| TopicPartition::new(topic, *index);
+        options = options.partitions(partitions.iter().map(name).collect());
+    }
+    let admin = client.kafka.admin();
+    let listed = Box::pin(admin.list_consumer_group_offsets(group, options)).await?;
+    let mut committed = HashMap::new();
+    for (partition, entry) in listed {
+        let entry = entry?;
+        if let Some(offset) = entry.offset.filter(|_| partition.topic == topic) {
+            let note = entry.metadata.as_deref().and_then(CommitNote::parse);
+            committed.insert(partition.partition, (offset, note));
+        }
+    }
+    Ok(committed)
+}
+
+/// Returns the offset at which the group continues each of `partitions`, if it has a valid one.
+pub(super) async fn positions(
+    client: &Client,
+    group: &str,
+    topic: &TopicInfo,
+    partitions: &[i32],
+) -> krafka::Result<Vec<(i32, Option<i64>)>> {
+    let mut committed = committed(client, group, &topic.name, Some(partitions)).await?;
+    // A broker without topic IDs reports zeros.
+    let is_other = |id: [u8; 16]| id != topic.topic_id && ![id, topic.topic_id].contains(&[0; 16]);
+    committed.retain(|_, (_, note)| !note.as_ref().is_some_and(|note| is_other(note.topic_id)));
+    let position = |index: &i32| (*index, committed.get(index).map(|(offset, _)| *offset));
+    Ok(partitions.iter().map(position).collect())
+}
+
+/// Returns the name of the group for a route without a `group` key.
+pub(super) async fn default_name(
+    client: &Client,
+    gateway_id: GatewayId,
+    config: &SourceConfig,
+    reader: &Reader,
+) -> Result<String, Disconnect> {
+    let topic = &config.topic;
+    let name = |number| format!("weida-{gateway_id}-{topic}-{number}");
+    let (mut groups, mut gap) = (Vec::new(), 0);
+    while gap < config.readers.len() + MAX_GAP {
+        let committed = match committed(client, &name(groups.len()), topic, None).await {
+            Ok(committed) => committed,
+            // The login may have access only to the groups that are in use.
+            Err(KrafkaError::Broker {
+                code: ErrorCode::GroupAuthorizationFailed | ErrorCode::GroupIdNotFound,
+                ..
+            }) => Committed::new(),
+            Err(error) => return Err(explain(&error)),
+        };
+        gap = if committed.is_empty() { gap + 1 } else { 0 };
+        let notes = committed.into_values().filter_map(|(_, note)| note);
+        groups.push(match notes.map(|note| note.reader).min() {
+            Some(reader) => GroupUse::ReadBy(reader),
+            None if gap > 0 => GroupUse::Unused,
+            None => GroupUse::Unknown,
+        });
+    }
+    Ok(name(choose(reader, &config.readers, &groups)))
+}
+
+/// Reports the group's lag to the route, whether or not this gateway is a member. Returns if the
+/// login is refused. Cancel safe.
+pub(super) async fn watch_lag(
+    client: &Client,
+    topic: &str,
+    group: &str,
+    route: SourceHandle,
+    report: watch::Sender<Ends>,
+) -> Disconnect {
+    let builder = (client.kafka.consumer_without_group())
+        .isolation_level(IsolationLevel::ReadCommitted)
+        .metrics_push(false);
+    let consumer = match builder.build().await {
+        Ok(consumer) => consumer,
+        Err(error) => return explain(&error),
+    };
+    let mut has_failed = false;
+    loop {
+        let mut ends = Ends::default();
+        if let Ok(topic) = client.topic(topic) {
+            let measuring = measure(client, &consumer, group, &topic, &mut ends.offsets);
+            match Box::pin(measuring).await {
+                Ok(lag) => route.set_lag(lag),
+                Err(problem) if needs_new_client(&problem) => return problem,
+                Err(problem) => ends.problem = Some(problem),
+            }
+        }
+        // A single failure is normal while a partition gets a new leader.
+        if !std::mem::replace(&mut has_failed, ends.problem.is_some()) {
+            ends.problem = None;
+        }
+        report.send_replace(ends);
+        sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+/// Returns the number of offsets that the group has not committed, and fills in `ends`.
+async fn measure(
+    client: &Client,
+    consumer: &Consumer,
+    group: &str,
+    topic: &TopicInfo,
+    ends: &mut HashMap<i32, i64>,
+) -> Result<u64, Disconnect> {
+    let partitions = Vec::from_iter(topic.partitions.keys().copied());
+    let positions = positions(client, group, topic, &partitions).await;
+    let positions = positions.map_err(|error| explain(&error))?;
+    let named = Vec::from_iter(partitions.iter().map(|index| (&*topic.name, *index)));
+    let mut starts = HashMap::new();
+    for (time, offsets) in [(NEWEST, &mut *ends), (OLDEST, &mut starts)] {
+        for ((_, index), offset) in consumer.offsets_for_times(&named, time).await {
+            match offset {
+                Ok(offset) => offsets.insert(index, offset),
+                Err(error) => {
+                    let cause = client.diagnose(&topic.name, index).await;
+                    return Err(cause.unwrap_or_else(|| explain(&error)));
+                }
+            };
+        }
+    }
+    let lag = |(index, position): (i32, Option<i64>)| {
+        let start = position.max(starts.get(&index).copied())?;
+        u64::try_from(ends.get(&index)?.saturating_sub(start)).ok()
+    };
+    Ok(positions.into_iter().filter_map(lag).sum())
+}

@@ -1,0 +1,4 @@
+//! The adapter's decisions, without I/O.
+
+pub(crate) mod group;
+pub(crate) mod offsets;
