@@ -15,6 +15,7 @@ group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j mosquitto"
+group kafka "Apache Kafka: routes, logins, and seeded faults with three brokers" "kafka mosquitto"
 group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
 group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "mosquitto influxdb tinyproxy"
 group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
@@ -24,7 +25,7 @@ group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd 
 group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge"
+group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge kafka"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
@@ -73,6 +74,10 @@ prerequisite artemis Maven 150 "org.apache.activemq:apache-artemis:2.40.0:tar.gz
 prerequisite broker-j Maven 30 \
     "$(echo org.apache.qpid:qpid-broker-{core,plugins-{amqp-{1-0,0-8}-protocol,{memory,derby}-store}}:9.2.1)" \
     "java/broker-j-9.2.1"
+# Kafka brings slf4j-api 1.7, which ignores a binding of version 2.
+prerequisite kafka Maven 55 \
+    "$(echo org.apache.kafka:kafka{_2.13,-tools}:4.4.0) org.slf4j:slf4j-simple:1.7.36" \
+    "kafka/lib/kafka_2.13-4.4.0.jar"
 prerequisite rabbitmq4 conda-forge 330 "rabbitmq-server=4.2" "rabbitmq-4/bin/rabbitmq-server"
 prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook actionlint shellcheck" \
     "conda/bin/helm conda/bin/mdbook conda/bin/actionlint"
@@ -81,6 +86,7 @@ prerequisite kube-apiserver conda-forge 530 "kubernetes-server=1.34 etcd" \
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
+    [kafka]=jdk
 )
 
 has_command() { PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null; }

@@ -11,6 +11,7 @@ use crate::rabbit::Rabbit;
 pub(crate) enum Broker {
     Mosquitto(Box<Mosquitto>),
     Nats(Box<NatsServer>),
+    Kafka(Box<crate::kafka_cluster::Node>),
     Rabbit(Box<Rabbit>),
 }
 
@@ -25,6 +26,7 @@ impl Broker {
             }
             Self::Nats(server) => server.kill_and_restart().await,
             Self::Rabbit(broker) => broker.kill_and_restart().await,
+            Self::Kafka(node) => node.kill_and_restart().await,
         }
     }
 }

@@ -47,6 +47,8 @@ pub(crate) enum Consumer {
     Zmq(SocketAddr, Security, &'static str),
     /// A ZeroMQ PULL socket that binds.
     ZmqPull(SocketAddr),
+    /// A Kafka client that reads a topic.
+    Kafka(crate::kafka_cluster::Client, &'static str),
     /// An HTTP server.
     Http(SocketAddr),
 }
@@ -71,6 +73,7 @@ impl Consumer {
                 Self::Link(listener, address) => link(*listener, address, flows).await,
                 Self::Pull(address, tls, path) => pull(*address, tls, path, flows, stop).await,
                 Self::Http(address) => crate::http::serve(*address, flows).await,
+                Self::Kafka(client, topic) => crate::kafka::consume(client, topic, flows).await,
                 Self::Subscribe(url) => subscribe(url, flows).await,
                 Self::WeidaQueue(url) => weida_queue(url, flows).await,
                 Self::ZmqPull(address) => zmq_pull(*address, flows).await,

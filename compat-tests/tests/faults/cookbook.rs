@@ -296,6 +296,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
     for section in page
         .split("\n## ")
         .filter(|text| text.contains("[[route]]"))
+        // `compat-tests/tests/kafka/routes.rs` runs these.
+        .filter(|text| !text.contains("kafka.example"))
         // These need JSON payloads. `gateway/tests/config/expressions.rs` runs them.
         .filter(|text| !text.contains("weida-gateway routes test"))
         // `compat-tests/tests/java/brokers.rs` runs these.

@@ -16,6 +16,7 @@ use weida_testkit::{TcpRelay, UdpRelay, free_address};
 use crate::TestResult;
 use crate::broker::{Broker, Mosquitto};
 use crate::consumer::Consumer;
+use crate::driver::Fault;
 use crate::flow::{Flows, MessageSeries};
 use crate::gateway::Gateway;
 use crate::producer::Producer;
@@ -73,6 +74,8 @@ pub(crate) struct Deployment {
     pub(crate) restarts: watch::Sender<()>,
     /// Whether the faults end with an outage of the link `hub` in which each gateway is killed.
     pub(crate) kills_all_in_outage: bool,
+    /// The faults to inject instead of the usual ones.
+    pub(crate) faults: Option<Vec<Fault>>,
     clients: JoinSet<()>,
     /// The brokers that may be restarted.
     pub(crate) brokers: BTreeMap<String, Broker>,
@@ -88,6 +91,7 @@ impl Deployment {
             presence: BTreeMap::new(),
             restarts: watch::Sender::new(()),
             kills_all_in_outage: false,
+            faults: None,
             clients: JoinSet::new(),
             brokers: BTreeMap::new(),
             dir: tempfile::tempdir().unwrap(),

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use weida_testkit::{Signal, eventually};
 
 use crate::TestResult;
+use crate::broker::Broker;
 use crate::deployment::{Deployment, Link};
 use crate::flow::{MessageSeries, parse, summarize};
 use crate::harness::is_long;
@@ -22,8 +23,11 @@ const RECOVERY: Duration = Duration::from_secs(90);
 /// The interval at which flows without progress are printed.
 const SLOW: Duration = Duration::from_secs(10);
 
+/// Longer than the session timeouts of Kafka's brokers and of the gateway's consumer groups.
+const SUSPENSION: Duration = Duration::from_secs(12);
+
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub(crate) enum Fault {
     /// Pauses routes and resumes them.
     Pause,
     /// Stalls some links briefly.
@@ -47,6 +51,12 @@ enum Fault {
     Silence,
     /// Disconnects some consumers for a while.
     Absence,
+    /// Like `Silence`, but never for long.
+    BriefSilence,
+    /// Suspends a gateway for longer than its consumer groups wait for it.
+    SuspendGateway,
+    /// Suspends the Kafka broker at this index for longer than its cluster waits for it.
+    SuspendBroker(usize),
 }
 
 /// Faults that end no connection, so they must cause no duplicates.
@@ -142,15 +152,18 @@ impl Driver {
             let mut record = flow.record();
             record.first_checked = record.acknowledged;
         }
-        self.inject_all(NON_DISRUPTIVE.repeat(rounds.div_ceil(2)))
-            .await?;
+        let own_faults = self.deployment.faults.take();
+        if own_faults.is_none() {
+            self.inject_all(NON_DISRUPTIVE.repeat(rounds.div_ceil(2)))
+                .await?;
+        }
         self.verify().await?;
         self.lost_connections = true;
         let mut faults = DISRUPTIVE.repeat(rounds);
         for _ in 0..rounds.div_ceil(2) {
             faults.extend((0..self.deployment.brokers.len()).map(Fault::RestartBroker));
         }
-        self.inject_all(faults).await?;
+        self.inject_all(own_faults.unwrap_or(faults)).await?;
         if self.deployment.kills_all_in_outage {
             self.log_fault(Fault::KillInOutage, "every gateway; silent: hub");
             self.deployment.links["hub"].set_silent(true);
@@ -269,6 +282,28 @@ impl Driver {
                 self.each_link(&links, |link| link.set_silent(true));
                 self.outage(&links, outage).await?;
                 self.each_link(&links, |link| link.set_silent(false));
+            }
+            Fault::BriefSilence => {
+                self.log_fault(fault, &links.join(" "));
+                self.each_link(&links, |link| link.set_silent(true));
+                sleep(short_delay * 3).await;
+                self.each_link(&links, |link| link.set_silent(false));
+            }
+            Fault::SuspendGateway => {
+                self.log_fault(fault, &name);
+                self.deployment.gateways[index].signal(Signal::Stop)?;
+                sleep(SUSPENSION).await;
+                self.deployment.gateways[index].signal(Signal::Cont)?;
+            }
+            Fault::SuspendBroker(broker) => {
+                self.log_fault(fault, "");
+                let Some(Broker::Kafka(node)) = self.deployment.brokers.values_mut().nth(broker)
+                else {
+                    return Err(format!("broker {broker} cannot be suspended").into());
+                };
+                node.process.signal(Signal::Stop)?;
+                sleep(SUSPENSION).await;
+                node.process.signal(Signal::Cont)?;
             }
             Fault::Absence => {
                 self.log_fault(fault, &consumers.join(" "));

@@ -32,6 +32,9 @@ mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
 mod http;
+mod kafka;
+#[path = "../kafka/cluster.rs"]
+mod kafka_cluster;
 mod pairs;
 mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]

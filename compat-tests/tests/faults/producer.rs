@@ -57,6 +57,8 @@ pub(crate) enum Producer {
     Zmq(SocketAddr, &'static str),
     /// A ZeroMQ PUSH socket that binds.
     ZmqPush(SocketAddr),
+    /// A Kafka client that writes to a topic.
+    Kafka(crate::kafka_cluster::Client, String),
     /// An HTTP client that posts to a path.
     Http(SocketAddr, String),
 }
@@ -87,6 +89,7 @@ impl Producer {
             }
             Self::Link(listener, address, login) => link(*listener, address, *login, flow).await,
             Self::Http(listener, path) => crate::http::post(*listener, path, flow).await,
+            Self::Kafka(client, topic) => crate::kafka::produce(client, topic, flow).await,
             Self::Push(url) => push(url, flow).await,
             Self::Request(url) => request(url, flow, flows).await,
             Self::Publish(address, tls, path, topic) => {
