@@ -8,6 +8,7 @@ use weida_testkit::load::RunLength;
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready};
 
 use super::gateway::Gateway;
+use super::kafka::{SharedKafka, Topic};
 use super::load::{self, Flow, MAX_UNACKED, Publisher, Sample};
 use super::mosquitto::{self, Mosquitto};
 use super::nats::NatsClient;
@@ -26,20 +27,38 @@ pub(crate) enum Path {
     SubjectToSubject,
     MqttToSubject,
     MqttToStream,
+    MqttToKafka,
+    KafkaToStream,
 }
 
 struct Brokers {
     nats: NatsServer,
     mosquitto: Mosquitto,
+    /// Only for the paths from and to Kafka.
+    topic: Option<Topic>,
 }
 
 impl Brokers {
-    async fn start() -> Self {
+    async fn start(path: Path, kafka: &SharedKafka) -> Self {
         let nats = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(nats.port).await.unwrap();
         client.create_stream("S").await.unwrap();
         let mosquitto = mosquitto::start("max_inflight_messages 1024\nset_tcp_nodelay true").await;
-        Self { nats, mosquitto }
+        let topic = match path {
+            Path::MqttToKafka | Path::KafkaToStream => Some(kafka.new_topic().await),
+            Path::SubjectToSubject | Path::MqttToSubject | Path::MqttToStream => None,
+        };
+        Self {
+            nats,
+            mosquitto,
+            topic,
+        }
+    }
+
+    /// Returns the address of Kafka and the name of the topic, or empty strings.
+    fn kafka(&self) -> (&str, &str) {
+        let topic = self.topic.as_ref();
+        topic.map_or(("", ""), |topic| (&topic.address, &topic.name))
     }
 
     async fn measure(
@@ -52,22 +71,39 @@ impl Brokers {
         let (publisher, subject) = match path {
             Path::SubjectToSubject => (Publisher::nats(port, "in").await, "out"),
             Path::MqttToSubject => (Publisher::mqtt(mqtt, "in", 1).await, "out"),
-            Path::MqttToStream => (Publisher::mqtt(mqtt, "in", 1).await, "S.out"),
+            Path::MqttToStream | Path::MqttToKafka => {
+                (Publisher::mqtt(mqtt, "in", 1).await, "S.out")
+            }
+            Path::KafkaToStream => {
+                let Topic { client, name, .. } = self.topic.as_ref().unwrap();
+                (Publisher::Kafka(client.clone(), name.clone()), "S.out")
+            }
+        };
+        let subscriber = match &self.topic {
+            Some(topic) if path == Path::MqttToKafka => topic.count(),
+            Some(_) | None => load::subscribe_nats(port, subject).await,
         };
         let flow = Flow {
             publisher,
-            subscriber: load::subscribe_nats(port, subject).await,
+            subscriber,
             window: MAX_UNACKED,
         };
         flow.measure(bridge, length).await
     }
 }
 
-pub(crate) async fn gateway(path: Path, length: RunLength) -> BenchResult<Sample> {
-    let brokers = Brokers::start().await;
+pub(crate) async fn gateway(
+    path: Path,
+    length: RunLength,
+    kafka: &SharedKafka,
+) -> BenchResult<Sample> {
+    let brokers = Brokers::start(path, kafka).await;
+    let (kafka, topic) = brokers.kafka();
+    let at_kafka = format!(r#"{{ broker = "kafka", topic = "{topic}" }}"#);
     let from = match path {
+        Path::KafkaToStream => &at_kafka,
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
-        Path::MqttToSubject | Path::MqttToStream => {
+        Path::MqttToSubject | Path::MqttToStream | Path::MqttToKafka => {
             r#"{ broker = "mosquitto", filter = "in", qos = 1 }"#
         }
     };
@@ -77,10 +113,13 @@ pub(crate) async fn gateway(path: Path, length: RunLength) -> BenchResult<Sample
 delivery = "at-most-once"
 overflow = "drop-newest""#
         }
-        Path::MqttToStream => r#"{ broker = "nats", subject = "S.out", expect_stream = "S" }"#,
+        Path::MqttToKafka => &at_kafka,
+        Path::MqttToStream | Path::KafkaToStream => {
+            r#"{ broker = "nats", subject = "S.out", expect_stream = "S" }"#
+        }
     };
     let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
-    let config = format!(
+    let mut config = format!(
         r#"
 [[broker]]
 name = "mosquitto"
@@ -99,52 +138,83 @@ in_flight = {MAX_UNACKED}
 from = {from}
 to = {to}"#
     );
+    if brokers.topic.is_some() {
+        config += &format!("\n[[broker]]\nname = 'kafka'\nurl = 'kafka://{kafka}'");
+    }
     let gateway = Gateway::start(&config).await;
     brokers.measure(&gateway.process, path, length).await
 }
 
 /// Runs mq-bridge, the program to compare with. For each path, it uses 1, 2 or 4 workers, whichever
 /// is fastest.
-#[derive(Default)]
 pub(crate) struct MqBridge {
+    candidates: &'static [u32],
     workers: HashMap<Path, u32>,
 }
 
 impl MqBridge {
-    pub(crate) async fn measure(&mut self, path: Path, length: RunLength) -> BenchResult<Sample> {
+    pub(crate) fn new(is_smoke: bool) -> Self {
+        Self {
+            candidates: if is_smoke { &[] } else { &[1, 2, 4] },
+            workers: HashMap::new(),
+        }
+    }
+
+    pub(crate) async fn measure(
+        &mut self,
+        path: Path,
+        length: RunLength,
+        kafka: &SharedKafka,
+    ) -> BenchResult<Sample> {
         if !self.workers.contains_key(&path) {
             let mut best_rate = 0.0;
-            for workers in [1, 2, 4] {
-                let rate = mq_bridge(path, workers, length).await?.rate;
+            for &workers in self.candidates {
+                let rate = mq_bridge(path, workers, length, kafka).await?.rate;
                 if rate >= best_rate {
                     best_rate = rate;
                     self.workers.insert(path, workers);
                 }
             }
         }
-        mq_bridge(path, self.workers[&path], length).await
+        mq_bridge(path, *self.workers.get(&path).unwrap_or(&1), length, kafka).await
     }
 }
 
-async fn mq_bridge(path: Path, workers: u32, length: RunLength) -> BenchResult<Sample> {
-    let brokers = Brokers::start().await;
+async fn mq_bridge(
+    path: Path,
+    workers: u32,
+    length: RunLength,
+    kafka: &SharedKafka,
+) -> BenchResult<Sample> {
+    let brokers = Brokers::start(path, kafka).await;
     let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
+    let (kafka, topic) = brokers.kafka();
     let input = match path {
+        Path::KafkaToStream => format!(
+            "kafka: {{ url: \"{kafka}\", topic: {topic}, group_id: {topic}, consumer_options: \
+             [[isolation.level, read_committed], [auto.offset.reset, earliest]] }}"
+        ),
         Path::SubjectToSubject => {
             format!(r#"nats: {{ url: "{nats}", subject: in, stream: S, no_jetstream: true }}"#)
         }
-        Path::MqttToSubject | Path::MqttToStream => format!(
+        Path::MqttToSubject | Path::MqttToStream | Path::MqttToKafka => format!(
             "mqtt: {{ url: \"tcp://{mqtt}\", topic: in, qos: 1, protocol: v5, client_id: bridge, \
              max_inflight: 1024, queue_capacity: 4096 }}"
         ),
     };
+    let at_nats = |keys| format!("nats: {{ url: \"{nats}\", {keys} }}");
     let output = match path {
-        Path::SubjectToSubject | Path::MqttToSubject => "subject: out, no_jetstream: true",
-        Path::MqttToStream => "subject: S.out, stream: S, deduplicate: true",
+        Path::SubjectToSubject | Path::MqttToSubject => at_nats("subject: out, no_jetstream: true"),
+        Path::MqttToStream | Path::KafkaToStream => {
+            at_nats("subject: S.out, stream: S, deduplicate: true")
+        }
+        Path::MqttToKafka => format!(
+            "kafka: {{ url: \"{kafka}\", topic: {topic}, create_topic: false, producer_options: \
+             [[acks, all], [enable.idempotence, \"true\"], [compression.type, lz4]] }}"
+        ),
     };
     let config = format!(
-        "batch_size: 512\nconcurrency: {workers}\ninput:\n  {input}\n\
-         output:\n  nats: {{ url: \"{nats}\", {output} }}\n"
+        "batch_size: 512\nconcurrency: {workers}\ninput:\n  {input}\noutput:\n  {output}\n"
     );
     let file = brokers.nats.dir().join("mq-bridge.yaml");
     std::fs::write(&file, config).unwrap();

@@ -4,11 +4,13 @@
 use std::io;
 use std::net::SocketAddr;
 
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 use weida_testkit::Process;
 use weida_testkit::load::RunLength;
 
 use super::client;
+use super::kafka_cluster::Client;
 use super::nats::NatsClient;
 use super::peers::{self, Receiver, TIMEOUT};
 use crate::harness::BenchResult;
@@ -109,6 +111,7 @@ pub(crate) enum Publisher {
         client: NatsClient,
         subject: &'static str,
     },
+    Kafka(Client, String),
 }
 
 impl Publisher {
@@ -127,7 +130,7 @@ impl Publisher {
     fn acks(&self) -> Option<&Receiver> {
         match self {
             Self::Mqtt { qos, acks, .. } => (*qos > 0).then_some(acks),
-            Self::Nats { .. } => None,
+            Self::Nats { .. } | Self::Kafka(..) => None,
         }
     }
 
@@ -141,6 +144,15 @@ impl Publisher {
             Self::Nats { client, subject } => {
                 (0..count).for_each(|_| client.queue(subject, PAYLOAD));
                 client.flush().await
+            }
+            Self::Kafka(client, topic) => {
+                let records = json!([{ "key": "s7", "value": PAYLOAD, "copies": count }]);
+                let call = json!(["produce", topic, records]);
+                client
+                    .try_call(&call)
+                    .await
+                    .map(drop)
+                    .map_err(io::Error::other)
             }
         }
     }

@@ -16,6 +16,9 @@ mod client;
 mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
+#[expect(dead_code, reason = "shared with the Kafka tests")]
+#[path = "../../tests/kafka/cluster.rs"]
+mod kafka_cluster;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;
@@ -26,6 +29,7 @@ mod peers;
 mod program;
 
 mod brokers;
+mod kafka;
 mod listener;
 mod load;
 mod nats;
@@ -36,12 +40,19 @@ use harness::{BenchResult, Options};
 fn main() -> BenchResult {
     let options = Options::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let mut mq_bridge = brokers::MqBridge::default();
+    let mut mq_bridge = brokers::MqBridge::new(options.is_smoke);
+    let kafka = kafka::SharedKafka::default();
     runtime.block_on(harness::run(
         plan::CASES,
         &options,
         async |case, contender| {
-            let sample = plan::run(case.workload, contender, options.length(), &mut mq_bridge);
+            let sample = plan::run(
+                case.workload,
+                contender,
+                options.length(),
+                &mut mq_bridge,
+                &kafka,
+            );
             Box::pin(sample).await
         },
     ))

@@ -5,6 +5,7 @@ use weida_testkit::load::RunLength;
 
 use super::brokers::{self, MqBridge, Path};
 use super::harness::{Case, Contender};
+use super::kafka::SharedKafka;
 use super::listener;
 use crate::harness::BenchResult;
 
@@ -85,6 +86,18 @@ pub(crate) const CASES: &[Case<Workload>] = &[
         0.8,
         Workload::BrokerToBroker(Path::MqttToStream),
     ),
+    case(
+        "Mosquitto to Kafka, QoS 1",
+        "mq-bridge",
+        0.7,
+        Workload::BrokerToBroker(Path::MqttToKafka),
+    ),
+    case(
+        "Kafka to JetStream stream",
+        "mq-bridge",
+        0.7,
+        Workload::BrokerToBroker(Path::KafkaToStream),
+    ),
 ];
 
 /// Takes one sample, in microseconds of CPU time per message.
@@ -93,6 +106,7 @@ pub(crate) async fn run(
     contender: Contender,
     length: RunLength,
     mq_bridge: &mut MqBridge,
+    kafka: &SharedKafka,
 ) -> BenchResult<Option<f64>> {
     use Contender::{Ours, Reference, Third};
     let sample = match (workload, contender) {
@@ -103,8 +117,8 @@ pub(crate) async fn run(
         (Workload::ClientToSubject, Reference) => listener::nats_server_to_subject(length).await,
         (Workload::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
         (Workload::ManyRoutes, Reference) => listener::through_route(1, 0, length).await,
-        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length).await,
-        (Workload::BrokerToBroker(path), Reference) => mq_bridge.measure(path, length).await,
+        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length, kafka).await,
+        (Workload::BrokerToBroker(path), Reference) => mq_bridge.measure(path, length, kafka).await,
     };
     Ok(Some(sample?.cpu_micros))
 }
