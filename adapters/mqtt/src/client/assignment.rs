@@ -43,6 +43,8 @@ pub(super) struct SessionAssignment {
     pub(super) client_ids: Vec<ClientId>,
     pub(super) configured: usize,
     subscriptions: Vec<RouteSubscription>,
+    /// Whether the broker allows added sessions, as far as is known.
+    allows_added: bool,
 }
 
 /// One filter of one route.
@@ -147,7 +149,17 @@ impl SessionAssignment {
             client_ids,
             configured,
             subscriptions,
+            allows_added: true,
         })
+    }
+
+    /// Takes the routes out of an added session that the broker does not allow, and places no
+    /// further route in an added session.
+    pub(super) fn give_up(&mut self, client_id: &ClientId) {
+        self.allows_added = false;
+        let client_ids = &self.client_ids;
+        self.subscriptions
+            .retain(|old| client_ids[old.session] != *client_id);
     }
 
     /// Assigns the routes of `config`, adding sessions as needed. Returns each session's routes.
@@ -237,7 +249,8 @@ impl SessionAssignment {
         }
         let mqtt = config.broker.mqtt();
         // MQTT 3.1 limits client IDs to 23 bytes.
-        let may_isolate = mqtt.client_id.is_none() && mqtt.version != VersionChoice::V31;
+        let may_isolate =
+            self.allows_added && mqtt.client_id.is_none() && mqtt.version != VersionChoice::V31;
         let mut unplaced: Vec<_> = (0..sources.len())
             .filter(|index| owners[*index].is_none())
             .collect();
@@ -249,7 +262,8 @@ impl SessionAssignment {
                 .filter_map(|(other, owner)| owner.filter(|_| overlap(source, other)))
                 .collect();
             let find = |wanted: SessionReaders, avoided: &[usize]| {
-                let mut sessions = round_robin.clone().chain(configured..readers.len());
+                let added = (configured..readers.len()).filter(|_| self.allows_added);
+                let mut sessions = round_robin.clone().chain(added);
                 sessions.find(|session| readers[*session] == wanted && !avoided.contains(session))
             };
             let (kind, preferred) = (SessionReaders::of(source), index % configured);

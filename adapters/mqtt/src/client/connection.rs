@@ -2,6 +2,7 @@
 //!
 //! State that outlives the connection is borrowed from [`ClientSession`].
 
+mod backlog;
 mod inbound;
 mod outbound;
 mod retained_set;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
+use self::backlog::BacklogWatch;
 use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
@@ -66,6 +68,7 @@ pub(super) struct BrokerDriver<'a, S> {
     subscriber: BrokerSubscriber,
     /// Yields the filters to unsubscribe, once the other sessions have subscribed.
     handover: Option<BoxFuture<'static, Vec<TopicFilter>>>,
+    backlog: BacklogWatch,
     /// The latest time until which resent values wait for the broker's retained set.
     delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
@@ -139,6 +142,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         subscriber.want_retained(&sources.start_resync(true));
         let mut stale = session.filters.removed();
         let handover = session.handover.delay(&mut stale);
+        // Artemis is recognized only on MQTT 5, which it speaks unless another version is set.
+        let may_be_artemis = granted.is_artemis || broker.mqtt().version.name_before_5().is_some();
+        if may_be_artemis {
+            stale.clear();
+        }
         subscriber.subscribe_all(&stale);
         // No Local matters only to a connection that also publishes.
         let can_replace = (granted.shared && granted.subscription_ids) || !granted.version.is_v5();
@@ -161,6 +169,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             state_message,
             subscriber,
             handover,
+            backlog: BacklogWatch::new(may_be_artemis, now),
             shared_stall: None,
             delay_limit: None,
             deferred_acks: VecDeque::new(),
@@ -378,6 +387,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
                     let no_local = self.dialect.has_no_local(self.session.broker.mqtt());
                     self.session.filters.unsubscribed(&filter, no_local);
+                    if self.subscriber.covered().any(|(own, _)| *own == filter) {
+                        self.session.filters.refused(&filter);
+                    }
                 }
                 self.requested_at = self.subscriber.is_waiting().then_some(self.now);
                 self.report_subscription_status();
@@ -388,6 +400,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                     self.session.metrics.status.set_rtt(rtt);
                 }
                 self.on_pingresp();
+                self.end_period();
                 match self.is_obsolete() {
                     true => Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN)),
                     false => Ok(()),
@@ -426,8 +439,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             && let Poll::Ready(stale) = handover.as_mut().poll(cx)
         {
             self.handover = None;
-            self.subscriber.queue_unsubscribe(&stale);
+            if !self.backlog.is_subscribing() {
+                self.subscriber.queue_unsubscribe(&stale);
+            }
         }
+        self.watch_backlog()?;
         let token = self.session.filters.commit_token();
         if self.is_committed(token, cx) {
             self.send_subscription_requests()?;

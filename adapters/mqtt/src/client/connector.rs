@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +17,7 @@ use super::assignment::{MAX_ADDED_SESSIONS, SessionAssignment};
 use super::dial::{Dial, Tcp};
 use super::reconnect::{BrokerConnection, ConnectionSetup};
 use super::reload::{Update, Updates};
+use super::trial::FirstSession;
 use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
 use crate::config::client::ClientConfig;
 use crate::error::RunError;
@@ -46,6 +47,9 @@ pub(super) struct ClientSessions {
     pub(super) assignment: SessionAssignment,
     /// Pending configuration updates, one queue per session.
     pub(super) updates: Vec<Arc<Updates>>,
+    pub(super) config: ClientConfig,
+    pub(super) cx: ComponentContext,
+    pub(super) first: watch::Sender<FirstSession>,
 }
 
 /// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
@@ -100,15 +104,25 @@ impl MqttClient {
         let sessions = stored.as_deref().map_or(&[][..], |stored| &stored.sessions);
         let mut assignment = SessionAssignment::restore(broker, cx.process.gateway_id, sessions)?;
         let updates = Update::for_sessions(&mut assignment, config, cx, &metrics, &[])?;
+        let queues: Vec<Arc<Updates>> = updates.iter().map(|_| Arc::default()).collect();
+        let sessions = Arc::new(Mutex::new(ClientSessions {
+            assignment: assignment.clone(),
+            updates: queues.clone(),
+            config: config.clone(),
+            cx: cx.clone(),
+            first: watch::Sender::default(),
+        }));
         let mut connections = Vec::new();
-        for (update, client_id) in updates.into_iter().zip(&assignment.client_ids) {
+        let parts = updates.into_iter().zip(queues).zip(&assignment.client_ids);
+        for ((update, updates), client_id) in parts {
             let (rows, session) = (stored.as_deref_mut())
                 .map(|stored| stored.session(&broker.name, client_id.as_str()))
                 .unzip();
             let setup = ConnectionSetup {
                 client_id: client_id.clone(),
                 update,
-                updates: Arc::default(),
+                updates,
+                sessions: Arc::clone(&sessions),
                 rows,
                 metrics: Arc::clone(&metrics),
                 drain: config.drain_timeout,
@@ -119,15 +133,9 @@ impl MqttClient {
         if let Some(stored) = stored {
             adopt_unused_sessions(&mut connections, stored);
         }
-        let updates = connections
-            .iter()
-            .map(|connection| Arc::clone(&connection.updates));
         let client = Self {
             name: Arc::clone(&broker.name),
-            sessions: Arc::new(Mutex::new(ClientSessions {
-                assignment,
-                updates: updates.collect(),
-            })),
+            sessions,
             starter,
             client_id: broker.options.mqtt.client_id.clone(),
             writer,

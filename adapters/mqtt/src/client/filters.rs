@@ -124,8 +124,8 @@ impl SessionFilters {
         entry?.generation
     }
 
-    /// Gives a filter that the broker refused the highest generation, because the broker queues no
-    /// copies for it until it is granted.
+    /// Gives a filter that the broker refused, or that a wider one has replaced, the highest
+    /// generation, because the broker queues no copies for it until it is granted.
     pub(super) fn refused(&mut self, filter: &TopicFilter) {
         let others = self.filters.iter().filter(|entry| entry.filter != *filter);
         let Some(newest) = others.map(|entry| entry.generation).max() else {
@@ -215,6 +215,10 @@ impl SessionFilters {
                 self.filters.push(SessionFilter::new(filter.clone(), false));
             }
         }
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.filters.len()
     }
 
     pub(super) const fn is_empty(&self) -> bool {

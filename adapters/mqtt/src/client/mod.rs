@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `connector` | builds and runs the connections to one broker |
 //! | `assignment` | which session serves which route |
+//! | `trial` | detection of a broker that allows one session per login |
 //! | `reconnect` | reconnect loop: protocol version, redirects, backoff |
 //! | `dial`, `handshake` | transport, and the CONNECT/CONNACK exchange |
 //! | `dialect` | choice of the protocol version and of Mosquitto's bridge extensions |
@@ -34,6 +35,7 @@ mod reload;
 mod retained;
 mod session;
 mod subscriptions;
+mod trial;
 
 pub use crate::config::client::{Broker, BrokerSink, BrokerSource, ClientConfig, URLS};
 pub use crate::metrics::client::BrokerMetrics;

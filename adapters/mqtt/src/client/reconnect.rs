@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -18,11 +20,13 @@ use weida_net::{
 
 use super::close_reason::CloseReason;
 use super::connection::{AcceptedConnection, BrokerDriver};
+use super::connector::ClientSessions;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
 use super::handshake::{connect_packet, handshake};
 use super::reload::{Update, Updates};
 use super::session::ClientSession;
+use super::trial::{FirstSession, Trial, TrialResult};
 use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
@@ -58,6 +62,7 @@ pub(super) struct BrokerConnection<D> {
     pub(super) drain: Duration,
     pub(super) history: ConnectionHistory,
     pub(super) updates: Arc<Updates>,
+    sessions: Arc<Mutex<ClientSessions>>,
 }
 
 /// The parts from which a [`BrokerConnection`] is built.
@@ -65,6 +70,7 @@ pub(super) struct ConnectionSetup {
     pub(super) client_id: ClientId,
     pub(super) update: Update,
     pub(super) updates: Arc<Updates>,
+    pub(super) sessions: Arc<Mutex<ClientSessions>>,
     pub(super) rows: Option<BrokerRows>,
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) drain: Duration,
@@ -79,6 +85,7 @@ pub(super) struct ConnectionHistory {
     /// Whether the broker had our session at the last disconnect.
     has_session: bool,
     takeovers: VecDeque<Instant>,
+    has_passed_trial: bool,
 }
 
 impl ConnectionHistory {
@@ -121,6 +128,7 @@ impl<D: Dial> BrokerConnection<D> {
             drain: setup.drain,
             history: ConnectionHistory::default(),
             updates: setup.updates,
+            sessions: setup.sessions,
         };
         if update.has_persistent_routes || has_backlog {
             connection.persist();
@@ -175,6 +183,47 @@ impl<D: Dial> BrokerConnection<D> {
     /// Returns whether the broker should keep the session between connections.
     fn is_persistent(&self) -> bool {
         self.has_persistent_routes && !self.session.broker.mqtt().clean_start
+    }
+
+    /// Returns whether this is a new added session whose client ID the broker may derive from the
+    /// login.
+    fn needs_trial(&self) -> bool {
+        let (session, common) = (&self.session, &self.session.broker.common);
+        let has_certificate = common.tls.iter().any(|tls| tls.cert_file.is_some());
+        (common.username.is_some() || has_certificate)
+            && session.handover.is_added
+            && session.filters.is_empty()
+            && !self.history.has_passed_trial
+    }
+
+    /// Fails unless the connection of the trial can be used.
+    async fn conclude(&mut self, trial: Trial) -> Result<(), Disconnect> {
+        let result = trial.finish().await;
+        self.history.has_passed_trial = result == TrialResult::Coexists;
+        match result {
+            TrialResult::Coexists if self.is_persistent() => return Ok(()),
+            TrialResult::Coexists | TrialResult::Unknown => {}
+            TrialResult::TookOver => {
+                info!("broker allows one session per login, so all routes share it");
+                let metrics = &self.session.metrics;
+                let moved = self.sessions.lock().give_up(&self.client_id, metrics);
+                match moved {
+                    Ok(()) => self.idle().await,
+                    Err(error) => warn!(%error, "failed to move routes to another session"),
+                }
+                if self.session.handover.is_spare {
+                    return Err(Disconnect::SHUTDOWN);
+                }
+            }
+        }
+        let reason = "checked whether the broker allows another session";
+        Err(Disconnect::new(DisconnectKind::Requested, reason).with_retry(Retry::Now))
+    }
+
+    fn report_if_first(&self, change: impl FnOnce(&mut FirstSession)) {
+        if !self.session.handover.is_added {
+            self.sessions.lock().first.send_modify(change);
+        }
     }
 
     /// Describes the end of a connection or handshake, and chooses the delay after it.
@@ -242,11 +291,16 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let candidates = Dialect::candidates(&self.session.broker);
         let dialect = self.history.negotiation.next(&candidates, Instant::now());
         let (broker, dial) = (&*self.session.broker, &self.dial);
-        let request = connect_packet(broker, &self.client_id, dialect, self.is_persistent());
+        let first = (self.needs_trial()).then(|| self.sessions.lock().first.subscribe());
+        // A clean start in a trial could delete the first session.
+        let is_persistent = self.is_persistent() || first.is_some();
+        let request = connect_packet(broker, &self.client_id, dialect, is_persistent);
         let max_message_bytes = self.max_message_bytes;
         let attempt = async move {
+            let trial = OptionFuture::from(first.map(Trial::start)).await;
             let stream = dial.dial(broker, url).await?;
-            Ok(handshake(stream, broker, (request, dialect), max_message_bytes).await)
+            let accepted = handshake(stream, broker, (request, dialect), max_message_bytes).await;
+            Ok((accepted, trial))
         };
         let result: Result<_, Disconnect> = tokio::select! {
             biased;
@@ -255,14 +309,19 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             }
             result = attempt => result,
         };
-        result?.map_err(|close_reason| {
+        let (accepted, trial) = result?;
+        let accepted = accepted.map_err(|close_reason| {
             let negotiation = &mut self.history.negotiation;
             match negotiation.failed(&candidates, dialect, &close_reason) {
                 true => Disconnect::new(close_reason.kind, close_reason.description)
                     .with_retry(Retry::Now),
                 false => self.disconnect(&close_reason, url, false),
             }
-        })
+        })?;
+        if let Some(trial) = trial {
+            self.conclude(trial).await?;
+        }
+        Ok(accepted)
     }
 
     async fn serve(
@@ -271,6 +330,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         open: weida_net::OpenConnection<'_>,
     ) -> Disconnect {
         self.connected(&accepted);
+        self.report_if_first(FirstSession::connected);
         let (updates, drain) = (Arc::clone(&self.updates), self.drain);
         let (dialect, connected_at) = (accepted.dialect, Instant::now());
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
@@ -291,6 +351,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         };
         let made_progress = driver.made_progress();
         let (stream, write) = driver.into_closing_parts(&close_reason);
+        self.report_if_first(|first| first.disconnected(close_reason.kind));
         let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
         let negotiation = &mut self.history.negotiation;
         negotiation.disconnected(dialect, &close_reason, unproductive_for);

@@ -12,11 +12,11 @@ use weida_bridge::adapter::ComponentError;
 use weida_bridge::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
-use super::connector::MqttClient;
+use super::connector::{ClientSessions, MqttClient};
 use super::reconnect::ConnectionSetup;
 use super::subscriptions::Subscriptions;
 use crate::broker::store::BrokerRows;
-use crate::codec::TopicFilter;
+use crate::codec::{ClientId, TopicFilter};
 use crate::config::client::{Broker, BrokerSource, ClientConfig};
 use crate::metrics::client::BrokerMetrics;
 use crate::routes::client::BrokerEndpoints;
@@ -68,6 +68,7 @@ impl Update {
             let handover = Handover {
                 subscribed: others.swap_remove(number).subscribed,
                 others,
+                is_added: number >= assignment.configured,
                 is_spare: number >= assignment.configured && routes.sources.is_empty(),
             };
             let has_persistent_routes = routes.sources.iter().any(is_reliable)
@@ -102,6 +103,7 @@ pub(super) struct Handover {
     /// Cancelled once the broker has granted this session's subscriptions.
     pub(super) subscribed: CancellationToken,
     others: Vec<Successor>,
+    pub(super) is_added: bool,
     /// Whether this is an added session without routes, which ends once it is drained.
     pub(super) is_spare: bool,
 }
@@ -167,6 +169,31 @@ impl Updates {
     }
 }
 
+impl ClientSessions {
+    fn send(&self, updates: Vec<Update>) {
+        for (queue, update) in self.updates.iter().zip(updates) {
+            queue.queue.lock().push_back(update);
+            queue.added.notify_one();
+        }
+    }
+
+    /// Moves the routes of an added session to the configured ones.
+    pub(super) fn give_up(
+        &mut self,
+        client_id: &ClientId,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<(), ComponentError> {
+        let (config, assignment) = (&self.config, &mut self.assignment);
+        assignment.give_up(client_id);
+        let sources = config.sources.iter().map(|source| &source.route);
+        let routes = sources.chain(config.sinks.iter().map(|sink| &sink.route));
+        let unchanged: Vec<_> = routes.map(|route| route.id.clone()).collect();
+        let updates = Update::for_sessions(assignment, config, &self.cx, metrics, &unchanged)?;
+        self.send(updates);
+        Ok(())
+    }
+}
+
 impl MqttClient {
     /// Prepares the next configuration, and returns the function that applies it by reconnecting.
     ///
@@ -207,18 +234,17 @@ impl MqttClient {
                 client_id: client_id.clone(),
                 update,
                 updates: Arc::default(),
+                sessions: Arc::clone(&self.sessions),
                 metrics: Arc::clone(&self.metrics),
                 drain: config.drain_timeout,
             })
             .collect();
         let (sessions, starter) = (Arc::clone(&self.sessions), self.starter.clone());
+        let (config, cx) = (config.clone(), cx.clone());
         Ok(move || {
             let mut sessions = sessions.lock();
-            sessions.assignment = assignment;
-            for (queue, update) in sessions.updates.iter().zip(updates) {
-                queue.queue.lock().push_back(update);
-                queue.added.notify_one();
-            }
+            (sessions.assignment, sessions.config, sessions.cx) = (assignment, config, cx);
+            sessions.send(updates);
             for setup in added {
                 sessions.updates.push(Arc::clone(&setup.updates));
                 // The channel has room for all sessions, so this fails only after a shutdown.

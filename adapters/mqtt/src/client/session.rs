@@ -62,6 +62,8 @@ pub(super) struct ClientSession {
     pub(super) uncertain: Vec<TopicFilter>,
     pub(super) held_row: Option<HeldValuesRow>,
     pub(super) handover: Handover,
+    /// How often the traffic has hidden the end of a removed filter's backlog.
+    pub(super) busy_periods: u32,
 }
 
 impl ClientSession {
@@ -90,6 +92,7 @@ impl ClientSession {
             uncertain: Vec::new(),
             held_row: None,
             handover: Handover::default(),
+            busy_periods: 0,
         }
     }
 

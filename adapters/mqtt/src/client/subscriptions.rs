@@ -495,6 +495,13 @@ impl BrokerSubscriber {
         })
     }
 
+    /// Returns each filter that has no subscription of its own, and the wider one that serves it.
+    pub(super) fn covered(&self) -> impl Iterator<Item = (&TopicFilter, &TopicFilter)> {
+        let covers = self.covered_by.iter().map(|cover| self.filter(*cover));
+        let pairs = self.subscriptions.filters().zip(covers);
+        pairs.filter(|(filter, cover)| filter != cover)
+    }
+
     /// Returns the filters that the broker has refused.
     pub(super) fn refused(&self) -> impl Iterator<Item = &TopicFilter> {
         let entries = self.subscriptions.filters().zip(&self.statuses);

@@ -54,8 +54,12 @@ pub struct NegotiatedParams {
     pub wildcards: bool,
     /// Whether the server supports shared subscriptions.
     pub shared: bool,
-    /// Whether the server supports Subscription Identifiers. Always `false` in 3.1.1.
+    /// Whether Subscription Identifiers tell for which subscriptions the server sent a copy. Always
+    /// `false` in 3.1.1.
     pub subscription_ids: bool,
+    /// Whether the CONNACK is that of ActiveMQ Artemis, which has a queue for each subscription.
+    /// Each copy of a message carries the identifiers of all subscriptions that match it.
+    pub is_artemis: bool,
     /// Negotiated Keep Alive in seconds.
     pub keep_alive_secs: u16,
     /// Negotiated Session Expiry Interval in seconds; `u32::MAX` means no expiry.
@@ -317,7 +321,15 @@ impl ClientConnection {
     fn negotiate(&self, connack: &Connack) -> NegotiatedParams {
         let properties = &connack.properties;
         let version = self.requested.version;
+        // Artemis does not name itself, but spells out the protocol's own limits and nothing else.
+        let packet_limit = properties.maximum_packet_bytes.map(NonZeroU32::get);
+        let is_artemis = (properties.topic_alias_maximum == Some(u16::MAX)
+            || packet_limit == Some(crate::codec::MAX_VARINT))
+            && packet_limit.is_some()
+            && properties.receive_maximum.is_none()
+            && properties.subscription_id_available.is_none();
         NegotiatedParams {
+            is_artemis,
             version,
             session_present: connack.session_present,
             send_window: properties
@@ -333,6 +345,7 @@ impl ClientConnection {
             wildcards: properties.wildcard_subscription_available.unwrap_or(true),
             shared: properties.shared_subscription_available.unwrap_or(true),
             subscription_ids: version.is_v5()
+                && !is_artemis
                 && properties.subscription_id_available.unwrap_or(true),
             keep_alive_secs: properties
                 .server_keep_alive_secs

@@ -20,6 +20,11 @@ const DETACH_BELOW: usize = 16 << 10;
 impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Handles a PUBLISH.
     pub(super) fn on_publish(&mut self, mut publish: Publish, defect: Option<PublishDefect>) {
+        self.count_load(&publish);
+        if self.granted.is_artemis {
+            // They may be left from an earlier build, and would hide the copy from other routes.
+            publish.properties.subscription_ids = std::iter::empty().collect();
+        }
         let (metrics, qos) = (&self.session.metrics, publish.qos);
         if self.stopping {
             // The broker keeps an unacknowledged message for the next run.
@@ -132,6 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     pub(super) fn acknowledge(&mut self) -> Result<(), CloseReason> {
         while let Some((packet_id, qos, disposition)) = self.session.inbox.pop() {
             self.acked_at = self.now;
+            self.backlog.acknowledged();
             let (code, result) = acknowledgement(disposition);
             self.session.metrics.published_in(qos, result).add(1);
             let Some(code) = code else {

@@ -196,6 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.stall_deadline(),
             self.subscriber.retry_at(),
             self.retained_set_deadline(),
+            self.backlog.deadline(),
             self.retry_at,
             self.redeliver_at(),
             self.backpressure_at().filter(|_| !self.is_backpressured),

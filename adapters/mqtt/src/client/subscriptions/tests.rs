@@ -14,6 +14,7 @@ fn granted(ids: bool) -> NegotiatedParams {
         wildcards: true,
         shared: true,
         subscription_ids: ids,
+        is_artemis: false,
         keep_alive_secs: 30,
         session_expiry_secs: 0,
     }
