@@ -141,7 +141,6 @@ impl<D: Dial> BrokerConnection<D> {
         if !std::mem::replace(&mut self.has_persistent_routes, true)
             && let Some(rows) = &self.rows
         {
-            rows.save_session(&self.session.broker.name, self.client_id.as_str());
             self.session.restore(rows.clone(), self.stored.take());
         }
     }
@@ -363,6 +362,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             &close_reason,
             &reason,
             made_progress,
+            dialect,
             updates.is_abandoned(),
         );
         if close_reason.send_code.is_some() {

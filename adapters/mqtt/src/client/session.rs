@@ -38,6 +38,7 @@ pub(super) struct ClientSession {
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) endpoints: BrokerEndpoints,
+    rows: Option<BrokerRows>,
     pub(super) outbox_store: OutboxStore,
     pub(super) filters: SessionFilters,
     /// Outgoing QoS 1 and 2 messages.
@@ -78,6 +79,7 @@ impl ClientSession {
             metrics,
             subscriptions,
             endpoints,
+            rows: None,
             outbox_store: OutboxStore::default(),
             filters: SessionFilters::default(),
             outbox: Outbox::default(),
@@ -98,6 +100,12 @@ impl ClientSession {
 
     /// Restores the session from the store and persists all later changes.
     pub(super) fn restore(&mut self, rows: BrokerRows, stored: Option<StoredSession>) {
+        let accepted = &mut self.endpoints.sinks.accepted;
+        if let Some(stored) = &stored {
+            accepted.restore(&stored.row.accepted_topics);
+        }
+        rows.save_session(accepted.take_snapshot());
+        self.rows = Some(rows.clone());
         let persister = rows.persister();
         self.outbox_store = OutboxStore::new(rows.persister());
         let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
@@ -134,6 +142,16 @@ impl ClientSession {
             if !self.outbox.restore(seq, publish, released, sent) {
                 warn!(seq, "failed to restore in-flight message from the store");
             }
+        }
+    }
+
+    /// Stores the topics that the broker has accepted, if that is due.
+    pub(super) fn store_accepted(&mut self, is_disconnected: bool) {
+        let accepted = &mut self.endpoints.sinks.accepted;
+        if let Some(rows) = &self.rows
+            && accepted.should_store(is_disconnected)
+        {
+            rows.save_session(accepted.take_snapshot());
         }
     }
 
@@ -243,8 +261,10 @@ impl ClientSession {
         close_reason: &CloseReason,
         reason: &Reason,
         made_progress: bool,
+        dialect: Dialect,
         is_removed: bool,
     ) {
+        self.store_accepted(true);
         if self.outbox.on_wire() > 0 {
             self.uncertain = self.filters.current().cloned().collect();
         }
@@ -286,6 +306,7 @@ impl ClientSession {
             let outcome = match &suspect_outcome {
                 _ if !message.is_on_wire => Some(Outcome::Unavailable),
                 _ if !pending.is_reliable => Some(Outcome::Indeterminate),
+                Some(_) if !dialect.version().is_v5() => Some(endpoints.sinks.on_lost(&pending)),
                 Some(outcome) => Some(outcome.clone()),
                 None => (!counts_as_attempt).then_some(Outcome::Unavailable),
             };

@@ -1,5 +1,6 @@
 //! Tests of the client against a scripted broker, with in-memory streams and paused time.
 
+mod artemis;
 mod delivery;
 mod dialects;
 mod filter_lists;

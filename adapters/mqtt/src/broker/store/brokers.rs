@@ -54,6 +54,8 @@ impl StoredBroker {
 pub(crate) struct BrokerRows {
     writer: Arc<StoreWriter>,
     key: StoredKey,
+    broker: Box<str>,
+    client_id: Box<str>,
 }
 
 impl BrokerRows {
@@ -62,6 +64,8 @@ impl BrokerRows {
         Self {
             writer: Arc::clone(writer),
             key: StoredKey(key_hash(&parts)),
+            broker: broker.into(),
+            client_id: client_id.into(),
         }
     }
 
@@ -72,21 +76,15 @@ impl BrokerRows {
     }
 
     /// Saves the session row. Without it, the session's other rows are orphans.
-    pub(crate) fn save_session(&self, broker: &str, client_id: &str) {
+    pub(crate) fn save_session(&self, accepted_topics: Vec<u64>) {
         let key = keys::session(self.key);
         let row = SessionRow {
-            group: Cow::Borrowed(""),
-            principal: format!("{BROKER_PRINCIPAL_PREFIX}{broker}").into(),
-            also: Vec::new(),
-            user: None,
-            claims: Vec::new(),
-            listener: None,
-            client_id: client_id.into(),
+            principal: format!("{BROKER_PRINCIPAL_PREFIX}{}", self.broker).into(),
+            client_id: Cow::Borrowed(&self.client_id),
             // The broker controls the session's expiry. Unsent messages must outlive it.
             expiry_secs: u32::MAX,
-            left_at: None,
-            sent: None,
-            has_lost_subscriptions: false,
+            accepted_topics,
+            ..SessionRow::default()
         };
         let value = encode_row(&key, &row);
         self.writer.put(key, Some(value), AwaitedBy::Session, false);

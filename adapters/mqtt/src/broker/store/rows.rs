@@ -79,6 +79,9 @@ pub struct SessionRow<'a> {
     /// Whether the subscriptions were lost, and the client has yet to get Session Present = 0.
     #[serde(rename = "s", default, skip_serializing_if = "is_false")]
     pub has_lost_subscriptions: bool,
+    /// For a session at a broker: hashes of topics on which the broker has accepted messages.
+    #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
+    pub accepted_topics: Vec<u64>,
 }
 
 /// A subscription.

@@ -258,6 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     Some(pending) => self.session.endpoints.sinks.on_answer(pending, code),
                     None => outcome_of(code),
                 };
+                self.session.store_accepted(false);
                 let reason = (outcome != Outcome::Receipt).then(|| {
                     let broker = &self.session.broker.name;
                     let topic = pending.map_or("", PendingDelivery::topic);

@@ -97,7 +97,7 @@ async fn poison_message_does_not_affect_other_routes() {
         let sinks = vec![sink("a", qos), sink("b", qos)];
         let mut fixture = Fixture::start(broker, route_table.clone(), Vec::new(), sinks);
         let _sources = [
-            feed(&route_table, "a", &["poison"]),
+            feed_envelopes(&route_table, "a", [envelope("b", "poison")].into_iter()),
             feed(&route_table, "b", &["1", "2"]),
         ];
         let mut peer = fixture.accept_connection(false).await;
@@ -275,8 +275,9 @@ async fn a_message_that_expires_in_its_route_is_rejected_to_the_broker() {
 #[tokio::test(start_paused = true)]
 async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
     let payloads = [&["denied"][..], &["allowed"; 9]].concat().repeat(20);
-    // An MQTT 3.1.1 broker can only close the connection.
-    for (version, limit) in [(VersionChoice::V5, 1), (VersionChoice::V311, 60)] {
+    // An MQTT 3.1.1 broker can only close the connection. On a topic that it has accepted, only the
+    // next message tells that from a full queue.
+    for (version, limit) in [(VersionChoice::V5, 1), (VersionChoice::V311, 150)] {
         let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
@@ -568,7 +569,7 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let mut stored = load_stored_broker(&store).await;
     let (rows, _) = stored.session("b", "gw");
-    rows.save_session("b", "gw");
+    rows.save_session(Vec::new());
     // The row format of earlier builds, which implies No Local.
     rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
     let stop = CancellationToken::new();

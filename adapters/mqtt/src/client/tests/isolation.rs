@@ -228,7 +228,7 @@ async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let mut stored = load_stored_broker(&store).await;
     let rows = stored.session("b", FIRST).0;
-    rows.save_session("b", FIRST);
+    rows.save_session(Vec::new());
     for filter in ["a/#", "b/#"] {
         let id = crate::routes::client::subscription_id(&TopicFilter::parse(filter).unwrap());
         rows.put_filter(&FilterRow::new(
@@ -412,4 +412,35 @@ async fn lost_store_leaves_no_subscription_in_two_sessions() {
     confirm_unsubscribe(&mut second).await;
     confirm_unsubscribe(&mut first).await;
     fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_share_a_session_if_the_broker_allows_one_per_login() {
+    for is_taken_over in [false, true] {
+        let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+        let (route_table, mut broker) = (MemoryRouteTable::new(), default_broker());
+        broker.common.username = Some("gateway".into());
+        route_table.add_ingress("p", Outcome::Receipt);
+        let probe = route_table.add_ingress("q", Outcome::Receipt);
+        let sources = sources("p:a/#>1 q:a/1>2");
+        let mut fixture =
+            Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
+        let mut first = fixture.accept_connection(false).await;
+        assert_eq!(subscribed(&mut first).await, ["a/#"]);
+        let mut reader = fixture.accept_connection(is_taken_over).await;
+        if is_taken_over {
+            drop(first);
+            assert_eq!(reader.next_raw().await, None);
+            reader = fixture.accept_connection(true).await;
+            assert_eq!(reader.connect.as_ref().unwrap().client_id.as_str(), FIRST);
+        }
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert!(subscribed(&mut reader).await.contains(&"a/1".to_owned()));
+        deliver(&mut reader, "a/1", "a/1").await;
+        assert_eq!(probe.seen(), 1);
+        assert!(fixture.streams.is_empty(), "no further connection");
+        let stored = load_stored_broker(&store).await.sessions.len();
+        assert_eq!(stored, if is_taken_over { 1 } else { 2 });
+        fixture.kill().await;
+    }
 }

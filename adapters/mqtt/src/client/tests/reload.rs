@@ -170,7 +170,7 @@ async fn re_added_broker_restores_its_stored_session() {
     );
     let (cx, name) = (context(&route_table, Some(&store)), "b".into());
     let (mut first, lease) = lease_broker(&cx, &name).await.unwrap().unwrap();
-    first.session("b", "gw").0.save_session("b", "gw");
+    first.session("b", "gw").0.save_session(Vec::new());
     let error = lease_broker(&cx, &name).await.unwrap_err();
     assert!(error.message.contains("still shutting down"), "{error}");
 

@@ -203,7 +203,7 @@ pub(crate) struct BrokerSinks {
     /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
     retain_available: bool,
-    accepted: AcceptedTopics,
+    pub(crate) accepted: AcceptedTopics,
     pub(crate) held: HeldValues,
     pub(crate) resync: ResyncBackoff,
     /// Whether resent values wait, because the broker is still sending the values that it has.
@@ -394,7 +394,8 @@ impl BrokerSinks {
     /// Returns the outcome for the reason code of a PUBACK or PUBREC.
     pub(crate) fn on_answer(&mut self, pending: &PendingDelivery, reason: ReasonCode) -> Outcome {
         if !reason.is_error() {
-            self.accepted.record_accepted(pending.topic_hash);
+            let bytes = pending.delivery.envelope.payload.len();
+            self.accepted.record_accepted(pending.topic_hash, bytes);
         }
         match reason {
             ReasonCode::NoMatchingSubscribers if pending.needs_subscriber => {
@@ -406,6 +407,19 @@ impl BrokerSinks {
                 Outcome::Uncertain
             }
             reason => outcome_of(reason),
+        }
+    }
+
+    /// Returns the outcome of a message that was in flight when an MQTT 3.1.1 connection ended,
+    /// which is that version's only way to refuse one.
+    pub(crate) fn on_lost(&mut self, pending: &PendingDelivery) -> Outcome {
+        let (topic, attempt) = (pending.topic_hash, pending.delivery.attempt);
+        let bytes = pending.delivery.envelope.payload.len();
+        let may_be_outage = self.accepted.record_lost(topic, bytes, attempt == 0);
+        // Only a suspect is sent alone.
+        match may_be_outage && attempt >= SUSPECT_AFTER_ATTEMPTS {
+            true => Outcome::Uncertain,
+            false => Outcome::Indeterminate,
         }
     }
 

@@ -50,6 +50,7 @@ impl Journal for StoreWriter {
             left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
             sent: record.disconnected.map(|(_, sent)| sent),
             has_lost_subscriptions: record.has_lost_subscriptions,
+            accepted_topics: Vec::new(),
         };
         let value = encode_row(&key, &row);
         if record.disconnected.is_some() {
