@@ -148,6 +148,25 @@ fn check_prints_the_guarantee_of_each_route() {
 }
 
 #[test]
+fn check_states_the_order_and_the_loss_of_an_amqp_1_0_route() {
+    let folder = tempfile::tempdir().unwrap();
+    for (to, may_discard) in [("queue", false), ("address", true)] {
+        let config = format!(
+            "broker = [{{ name = 'bus', protocol = 'amqp10', url = 'amqp://localhost' }}]
+             [[route]]
+             name = 'r'
+             from = {{ broker = 'bus', queue = 'in' }}
+             to = {{ broker = 'bus', {to} = 'out' }}"
+        );
+        std::fs::write(folder.path().join("bus.toml"), config).unwrap();
+        let output = check(folder.path(), &["--config", "bus.toml"]);
+        let printed = stdout(&output);
+        assert!(printed.contains("ordered per message group"), "{output:?}");
+        assert_eq!(printed.contains("accept and discard"), may_discard);
+    }
+}
+
+#[test]
 fn json_output_has_the_location_of_each_diagnostic() {
     let folder = tests_dir().join("check");
     let output = check(

@@ -170,6 +170,7 @@ async fn broker_j_loses_nothing_at_a_full_queue_or_a_topic() {
         { "name": "backlog" },
         { "name": "small", "maximumQueueDepthMessages": 3, "overflowPolicy": "REJECT" },
         { "name": "archive" },
+        { "name": "empty" },
     ]);
     let (broker, mut jms) = tokio::join!(BrokerJ::start(queues), Jms::start());
     jms.connect(broker.address).await;
@@ -184,9 +185,15 @@ async fn broker_j_loses_nothing_at_a_full_queue_or_a_topic() {
             "address = 'amq.topic/prices.#'",
             "queue = 'archive'",
         ),
+        ("unbound", "queue = 'empty'", "address = 'amq.direct'"),
     ];
-    let (folder, config) = (tempfile::tempdir().unwrap(), bus(broker.address, &routes));
+    let config = bus(broker.address, &routes) + "\non_unroutable = 'retry'\n";
+    let folder = tempfile::tempdir().unwrap();
     let mut gateway = start(folder.path(), &config, &["topic"]).await;
+
+    // The exchange would accept and discard the messages that the route is to keep.
+    let names_the_fix = |route: &Value| route.to_string().contains("unroutableMessageBehaviour");
+    wait_for(&gateway, "unbound", names_the_fix).await;
 
     let is_rejected = |route: &Value| route.to_string().contains("rejected the message");
     let status = wait_for(&gateway, "full", is_rejected).await;

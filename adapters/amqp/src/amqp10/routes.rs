@@ -12,3 +12,6 @@ pub(crate) mod intake;
 pub(crate) mod listener;
 pub(crate) mod mapping;
 pub(crate) mod wildcard;
+
+/// What orders the messages that arrive over AMQP 1.0.
+pub(crate) const ORDERING_UNIT: &str = "message group, or else per topic";

@@ -180,6 +180,8 @@ pub struct SourceCaps {
     /// Whether messages carry the sender's user name, which the `{user}` template placeholder
     /// needs.
     pub has_user_names: bool,
+    /// The unit in which messages keep their order, unless the route sets `ordering_key`.
+    pub ordering_unit: &'static str,
     /// Describes when messages can arrive out of order, such as `across the members of a group`.
     /// `None` if they always arrive in order.
     pub out_of_order_reason: Option<&'static str>,
@@ -236,6 +238,7 @@ impl SourceCaps {
             native_dead_letters: NativeDeadLetters::No,
             dead_letter_overflow: DeadLetterOverflow::Refuse,
             has_user_names: false,
+            ordering_unit: "topic",
             out_of_order_reason: None,
             buffer: (4096, 16 << 20),
             namespace: None,

@@ -32,8 +32,8 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         false => "",
     };
     let mut losses = spec.route.losses.iter();
-    let replies_only = losses.find(|loss| loss.name == "replies-only");
-    let note = replies_only.map_or_else(String::new, |loss| format!("; {}", loss.detail));
+    let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));
+    let note = shown.map_or_else(String::new, |loss| format!("; {}", loss.detail));
     let is_subscribed = spec.source_route().delivery == DeliveryClass::AtLeastOnce;
     let subscription = spec.source.subscription_note;
     let subscription = subscription.filter(|_| is_subscribed && !spec.route.is_request);
@@ -75,9 +75,9 @@ fn ordering(config: &RouteConfig) -> String {
     let scope = match spec.ordering {
         _ if spec.route.is_request => return "requests are not ordered".to_owned(),
         Ordering::None if !spec.sink.keeps_order => return "not ordered".to_owned(),
-        Ordering::Total => "ordered across all topics",
-        _ if config.ordering_key.is_some() => "ordered per key",
-        Ordering::None | Ordering::PerKey => "ordered per topic",
+        Ordering::Total => "ordered across all topics".to_owned(),
+        _ if config.ordering_key.is_some() => "ordered per key".to_owned(),
+        Ordering::None | Ordering::PerKey => format!("ordered per {}", spec.source.ordering_unit),
     };
     match spec
         .source
@@ -85,7 +85,7 @@ fn ordering(config: &RouteConfig) -> String {
         .or_else(|| sink_ordering_exception(config))
     {
         Some(limit) => format!("{scope}, except {limit}"),
-        None => scope.to_owned(),
+        None => scope,
     }
 }
 

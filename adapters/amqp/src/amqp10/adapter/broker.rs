@@ -9,8 +9,8 @@ use weida_bridge::adapter::{
     ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::{Adapter, ComponentContext, Level, report};
+use weida_bridge::engine::{DeadLetterTarget, Unroutable};
+use weida_bridge::{Adapter, ComponentContext, Level, LossDescription, report};
 
 use super::connector::{Connector, ConnectorConfig};
 use crate::amqp10::config::broker::{
@@ -25,6 +25,10 @@ use crate::check;
 const MAX_ADDRESS: usize = 512;
 const SUBSCRIPTION_NOTE: &str = "at a topic, the route holds a durable subscription: when you \
                                  remove the route, delete the queue that the log names at the broker";
+
+const UNROUTED_NOTE: &str = "if `to.address` is a topic, an exchange or a new name, the broker may \
+                             accept and discard what no subscription matches: for a queue, write \
+                             `queue`";
 
 /// `[[broker]]` with `protocol = "amqp10"`.
 #[derive(Debug)]
@@ -80,6 +84,7 @@ impl Adapter for Amqp10Broker {
         let is_durable = may_be_topic(source, address) && !is_exchange(address);
         SourceCaps {
             filters: Vec::from_iter(wildcard.map(str::to_owned)),
+            ordering_unit: crate::amqp10::routes::ORDERING_UNIT,
             subscription_note: is_durable.then_some(SUBSCRIPTION_NOTE),
             ..broker::source_caps(&cx.instance().name)
         }
@@ -107,6 +112,11 @@ impl Adapter for Amqp10Broker {
             losses: Vec::from_iter((!sink.durable).then(broker::transient_loss)),
             ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         };
+        // RabbitMQ, whose addresses are paths, reports a message that reaches no queue.
+        if sink.queue.is_none() && !address.starts_with('/') && !address.contains("::") {
+            caps.losses
+                .push(LossDescription::new("unrouted", UNROUTED_NOTE));
+        }
         if sink.settled {
             let reason = "with `settled = true`, the broker confirms nothing";
             caps.reliable = Support::No(reason);
@@ -245,6 +255,8 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
         }
         NodeSink {
             route: end.spec.sink_route(),
+            needs_subscriber: end.spec.sets_on_unroutable
+                && end.spec.on_unroutable != Unroutable::Drop,
             address: to.address.as_deref().unwrap_or_default().into(),
             to,
         }

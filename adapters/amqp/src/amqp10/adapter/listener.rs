@@ -124,6 +124,7 @@ impl Adapter for Amqp10Listener {
         check_address(&source.address, cx.section, out);
         SourceCaps {
             is_queue: true,
+            ordering_unit: crate::amqp10::routes::ORDERING_UNIT,
             has_user_names: cx
                 .instance()
                 .common

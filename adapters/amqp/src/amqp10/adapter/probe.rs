@@ -101,6 +101,8 @@ async fn verify(
     };
     let help = if matches!(error, ClientError::Unsuitable(LinkMismatch::NotAQueue(_))) {
         "create a queue of this name at the broker, or write `address` to use the topic"
+    } else if matches!(error, ClientError::Unsuitable(LinkMismatch::Discards)) {
+        "`on_unroutable` needs a broker that reports such messages"
     } else if matches!(error, ClientError::Unsuitable(_)) {
         "the broker's documentation lists the filters that this kind of address supports"
     } else if error.is(Condition::UnauthorizedAccess) {

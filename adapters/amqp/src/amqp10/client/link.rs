@@ -20,6 +20,8 @@ const TOPICS: [&str; 2] = ["topic", "temporary-topic"];
 const JMS_KINDS: [&str; 4] = [QUEUE, "topic", "temporary-queue", "temporary-topic"];
 /// Makes RabbitMQ create a reply address without a queue. Other brokers ignore it.
 const VOLATILE: &str = "rabbitmq:volatile-queue";
+/// Broker-J states this for an exchange that accepts a message that reaches no queue.
+const DISCARDS: &str = "DISCARD_UNROUTABLE";
 /// The terminus durability `unsettled-state`, which a durable JMS subscriber asks for.
 const DURABLE: u32 = 2;
 
@@ -32,6 +34,8 @@ pub(crate) enum LinkMismatch {
     Filter(Box<str>),
     /// The route sets at-least-once delivery, and its subscription ends with the connection.
     NotDurable,
+    /// The route sets `on_unroutable`, and the node does not report such messages.
+    Discards,
 }
 
 impl fmt::Display for LinkMismatch {
@@ -52,6 +56,10 @@ impl fmt::Display for LinkMismatch {
                 "the broker keeps no durable subscription; read a `queue`, or remove `delivery` \
                  from the route",
             ),
+            Self::Discards => f.write_str(
+                "the exchange discards messages that reach no queue; set its \
+                 `unroutableMessageBehaviour` to `REJECT`, or remove `on_unroutable` from the route",
+            ),
         }
     }
 }
@@ -63,6 +71,7 @@ pub(crate) struct LinkRequest {
     /// Whether the link may resume a durable subscription, which closing it would delete.
     pub(crate) may_resume: bool,
     is_queue: bool,
+    needs_subscriber: bool,
     /// The names of the filters that must be applied.
     filters: Vec<Box<str>>,
 }
@@ -88,6 +97,7 @@ impl LinkRequest {
             },
             may_resume: false,
             is_queue: false,
+            needs_subscriber: false,
             filters: Vec::new(),
         }
     }
@@ -118,6 +128,7 @@ impl LinkRequest {
         let node = Some(&*config.address).filter(|address| !address.contains(SUBJECT));
         let mut link = Self::new(name, Role::Sender, (node, Some(config.route.id.as_str())));
         link.ask_for(config.to.queue.as_ref().map(|_| QUEUE));
+        link.needs_subscriber = config.needs_subscriber;
         link
     }
 
@@ -176,6 +187,11 @@ impl LinkRequest {
             && let Some(kind) = stated.iter().find(|kind| TOPICS.contains(&&***kind))
         {
             return Err(LinkMismatch::NotAQueue(kind.clone()));
+        }
+        match stated.contains(&DISCARDS.into()) {
+            true if self.is_queue => return Err(LinkMismatch::NotAQueue("topic".into())),
+            true if self.needs_subscriber => return Err(LinkMismatch::Discards),
+            true | false => {}
         }
         // The broker lists the filters that are in place. [AMQP10 3.5.3]
         let is_missing = |name: &str| {

@@ -188,6 +188,8 @@ pub struct NodeSink {
     pub address: Box<str>,
     /// The keys of the route's `to` table.
     pub to: SinkConfig,
+    /// Whether the route sets `on_unroutable` to keep the messages that reach no queue.
+    pub needs_subscriber: bool,
 }
 
 impl NodeSink {
@@ -198,6 +200,7 @@ impl NodeSink {
             route,
             address: address.into(),
             to: SinkConfig::default(),
+            needs_subscriber: false,
         }
     }
 }
