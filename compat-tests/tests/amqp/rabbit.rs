@@ -50,11 +50,16 @@ impl Rabbit {
 
     /// Starts RabbitMQ 4, as installed by `compat-tests/install`, with the shovel plugin.
     pub(crate) async fn start_version_4() -> Self {
+        Self::start_version_4_with("# shovel").await
+    }
+
+    /// Starts RabbitMQ 4, with `extra_config` appended to its configuration.
+    pub(crate) async fn start_version_4_with(extra_config: &str) -> Self {
         let port = free_port();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let programs = cache.or(home).unwrap().join("weida/rabbitmq-4/bin");
-        Self::start_from(programs, port, "# shovel").await
+        Self::start_from(programs, port, extra_config).await
     }
 
     /// Starts the system's broker, with `extra_config` appended to its configuration.

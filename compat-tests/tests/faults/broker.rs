@@ -6,9 +6,12 @@ use tempfile::TempDir;
 use weida_testkit::{NatsServer, Process, Ready, free_address};
 
 use crate::harness::TIMEOUT;
+use crate::java::{Artemis, BrokerJ};
 use crate::rabbit::Rabbit;
 
 pub(crate) enum Broker {
+    Artemis(Box<Artemis>),
+    Qpid(Box<BrokerJ>),
     Mosquitto(Box<Mosquitto>),
     Nats(Box<NatsServer>),
     Kafka(Box<crate::kafka_cluster::Node>),
@@ -24,6 +27,8 @@ impl Broker {
                 assert!(broker.process.stop(TIMEOUT).await.unwrap().success());
                 broker.process = Mosquitto::spawn(&broker.dir, broker.address).await;
             }
+            Self::Artemis(broker) => broker.kill_and_restart().await,
+            Self::Qpid(broker) => broker.kill_and_restart().await,
             Self::Nats(server) => server.kill_and_restart().await,
             Self::Rabbit(broker) => broker.kill_and_restart().await,
             Self::Kafka(node) => node.kill_and_restart().await,

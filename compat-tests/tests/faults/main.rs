@@ -13,7 +13,7 @@
 //! - The counters of every route balance.
 //!
 //! The faults include restarts of the brokers. Setting `WEIDA_LONG` adds kills of RabbitMQ and
-//! outages that outlast every default timer.
+//! the Java brokers, and outages that outlast every default timer.
 //!
 //! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
@@ -32,6 +32,9 @@ mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
 mod http;
+#[expect(dead_code, reason = "shared with the Java tests")]
+#[path = "../java/peers.rs"]
+mod java;
 mod kafka;
 #[path = "../kafka/cluster.rs"]
 mod kafka_cluster;

@@ -2,9 +2,11 @@
 //! at-least-once pair has two routes: one with `overflow = "block"` and one with
 //! `overflow = "spill"`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
@@ -18,6 +20,7 @@ use crate::driver;
 use crate::flow::{Guarantee, MessageSeries};
 use crate::gateway::Gateway;
 use crate::harness::{is_long, report};
+use crate::java::{Artemis, BrokerJ};
 use crate::producer::Producer;
 use crate::rabbit::Rabbit;
 
@@ -45,6 +48,10 @@ const SOURCES: &[(&str, &str)] = &[
     ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
     ("zmq", "socket = 'NAME'"),
     ("post", "listener = 'post', topic = 'in/NAME/LAST'"),
+    ("artemis", "broker = 'artemis', queue = 'NAME'"),
+    ("qpid", "broker = 'qpid', queue = 'NAME'"),
+    ("artemis5", "broker = 'artemis5', filter = 'in/NAME/LAST'"),
+    ("rabbit5", "broker = 'rabbit5', filter = 'in/NAME/LAST'"),
 ];
 
 /// The name and `to` of each destination. Its link and its consumer have the same name.
@@ -68,7 +75,15 @@ const DESTINATIONS: &[(&str, &str)] = &[
     ("subject", "broker = 'subject', subject = 'core.out.NAME'"),
     ("zmq", "socket = 'zmq'"),
     ("webhook", "broker = 'webhook', path = '/out/NAME'"),
+    ("artemis", "broker = 'artemis', queue = 'results'"),
+    ("qpid", "broker = 'qpid', queue = 'results'"),
+    ("artemis5", "broker = 'artemis5', topic = 'out/NAME'"),
+    ("rabbit5", "broker = 'rabbit5', topic = 'out/NAME'"),
 ];
+
+/// Further brokers for protocols that the others already cover; those ending in 5 speak MQTT 5. They
+/// have a test of their own, so that neither test overloads a small machine.
+const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5"];
 
 /// The sources and destinations that have no acknowledgements.
 const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
@@ -184,12 +199,17 @@ impl Route {
             _ if self.is_at_most_once() => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
-            ("listener" | "mosquitto" | "post", "clean") => Guarantee::WhileSubscribed,
+            ("listener" | "mosquitto" | "post" | "artemis5" | "rabbit5", "clean") => {
+                Guarantee::WhileSubscribed
+            }
             _ => Guarantee::AtLeastOnce,
         };
         let mut flow = MessageSeries::new(&self.name, guarantee);
         // Each message has its own QUIC stream, and a plain puller does not restore their order.
         flow.ordered = self.destination != "peer";
+        // Under load, Artemis reorders messages that one MQTT client has in flight together. Two
+        // Paho clients show that too.
+        flow.ordered &= self.source != "artemis5" && self.destination != "artemis5";
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
             "zmq" => "zmq-in",
@@ -205,11 +225,25 @@ impl Route {
     }
 }
 
-fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
+/// Returns whether a pair belongs to the test of the further brokers, or else to the main test.
+/// Unless `WEIDA_LONG` is set, a further broker is paired only with itself and the MQTT listener.
+fn is_selected(source: &str, destination: &str, further: bool) -> bool {
+    if !(FURTHER_BROKERS.contains(&source) || FURTHER_BROKERS.contains(&destination)) {
+        // This pair has the route that edits remove.
+        return !further || (source, destination) == ("mosquitto", "rabbit");
+    }
+    further
+        && (is_long() || source == destination || source == "listener" || destination == "session")
+}
+
+fn all_routes(hub: &str, peer: &str, further: bool) -> Vec<Route> {
     let mut routes = Vec::new();
     for (source, from) in SOURCES {
         for (destination, to) in DESTINATIONS {
             if *source == "weida" && to.ends_with("'push'") {
+                continue;
+            }
+            if !is_selected(source, destination, further) {
                 continue;
             }
             let mut from = from.replace("HUB", hub);
@@ -232,7 +266,10 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
             let first = route("block");
             if !first.is_at_most_once() {
                 routes.push(route("spill"));
-                if *destination == "rabbit" && from.starts_with("broker") {
+                if *destination == "rabbit"
+                    && from.starts_with("broker")
+                    && !FURTHER_BROKERS.contains(source)
+                {
                     routes.push(route("spare"));
                 }
             }
@@ -242,11 +279,52 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
     routes
 }
 
+/// Starts Artemis and Broker-J with the queues of their routes.
+async fn start_java_brokers() -> (Artemis, BrokerJ) {
+    let queues = |broker: &str| {
+        let routes = all_routes("", "", true).into_iter();
+        let names = routes
+            .filter(|route| route.source == broker)
+            .map(|route| route.name);
+        Vec::from_iter(names.chain(["results".to_owned()]))
+    };
+    let address = |name| {
+        format!("<address name='{name}'><anycast><queue name='{name}'/></anycast></address>")
+    };
+    let addresses: String = queues("artemis").into_iter().map(address).collect();
+    let additions = [("addresses", &*addresses)];
+    let qpid_queues = queues("qpid")
+        .into_iter()
+        .map(|name| json!({ "name": name }));
+    tokio::join!(
+        Artemis::start_with(&additions),
+        BrokerJ::start(qpid_queues.collect())
+    )
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_pair_keeps_its_guarantees_under_faults() {
-    let (nats_server, rabbit_server) = tokio::join!(
+    let summary = Box::pin(run_pairs(false, 2)).await;
+    report("faults over every pair of source and destination", &summary);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn further_brokers_keep_the_guarantees_under_faults() {
+    let summary = Box::pin(run_pairs(true, 1)).await;
+    report(
+        "faults at Artemis, Broker-J and RabbitMQ's MQTT plugin",
+        &summary,
+    );
+}
+
+/// Runs all faults `rounds` times over the selected pairs, and returns a summary.
+async fn run_pairs(further: bool, rounds: usize) -> String {
+    let rabbit5 = free_address();
+    let mqtt_plugin = format!("mqtt.listeners.tcp.1 = {rabbit5}");
+    let (nats_server, rabbit_server, java_brokers) = tokio::join!(
         NatsServer::start(NatsVersion::Current),
-        Rabbit::start_version_4()
+        Rabbit::start_version_4_with(if further { &mqtt_plugin } else { "" }),
+        OptionFuture::from(further.then(start_java_brokers)),
     );
     let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
     let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
@@ -263,17 +341,25 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let mut deployment = Deployment::new();
     let brokers = &mut deployment.brokers;
     brokers.insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
-    let mut rabbit_server = Some(Broker::Rabbit(Box::new(rabbit_server)));
-    // RabbitMQ takes too long to restart unless `WEIDA_LONG` is set.
+    let mut slow_brokers = BTreeMap::new();
+    slow_brokers.insert("rabbit".to_owned(), Broker::Rabbit(Box::new(rabbit_server)));
+    let mut further_addresses = BTreeMap::new();
+    if let Some((artemis, qpid)) = java_brokers {
+        let addresses = [artemis.amqp, qpid.address, artemis.mqtt, rabbit5];
+        further_addresses.extend(FURTHER_BROKERS.iter().copied().zip(addresses));
+        slow_brokers.insert("artemis".to_owned(), Broker::Artemis(Box::new(artemis)));
+        slow_brokers.insert("qpid".to_owned(), Broker::Qpid(Box::new(qpid)));
+    }
+    // They take too long to restart unless `WEIDA_LONG` is set.
     if is_long() {
-        brokers.extend(
-            rabbit_server
-                .take()
-                .map(|broker| ("rabbit".to_owned(), broker)),
-        );
+        brokers.append(&mut slow_brokers);
     }
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
     let mosquitto = deployment.mosquitto("mosquitto").await;
+    // The main test restarts the remaining brokers.
+    if further && !is_long() {
+        slow_brokers.append(&mut deployment.brokers);
+    }
     let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
     let (post, webhook) = (free_address(), free_address());
     let gateway = Gateway::new(deployment.dir.path(), "gateway");
@@ -290,6 +376,18 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let to_zmq = deployment.tcp_proxy("zmq", zmq).await;
     let to_webhook = deployment.tcp_proxy("webhook", webhook).await;
     let to_subject = deployment.tcp_proxy("subject", nats).await;
+    let mut further_brokers = String::new();
+    for (name, address) in &further_addresses {
+        let (protocol, scheme, consumer) = match name.ends_with('5') {
+            true => ("mqtt", "mqtt", Consumer::MqttSession(*address, "out/#")),
+            false => ("amqp10", "amqp", Consumer::Link(*address, "results".into())),
+        };
+        let proxy = deployment.tcp_proxy(name, *address).await;
+        further_brokers += &format!(
+            "{{ name = '{name}', protocol = '{protocol}', url = '{scheme}://{proxy}' }},\n"
+        );
+        deployment.spawn_broker_consumer(name, consumer);
+    }
 
     hub.configure(&format!(
         "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
@@ -307,7 +405,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
          from = {{ weida = '/events' }}
          to = {{ weida = '/feed', pattern = 'subscriptions' }}"
     ));
-    let routes = all_routes(&hub_url, &peer_url);
+    let routes = all_routes(&hub_url, &peer_url, further);
     let mut zmq_sources = String::new();
     for route in &routes {
         let name = &route.name;
@@ -324,6 +422,12 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
             "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
             "subject" => Producer::Subject(nats, format!("core.in.{name}")),
             "post" => Producer::Http(post, format!("/in/{name}/a")),
+            "artemis" | "qpid" => {
+                Producer::Link(further_addresses[route.source], name.clone(), false)
+            }
+            "artemis5" | "rabbit5" => {
+                Producer::Mqtt(further_addresses[route.source], format!("in/{name}/a"))
+            }
             "zmq" => {
                 let address = free_address();
                 zmq_sources += &format!(
@@ -377,6 +481,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
            {{ name = 'rabbit10', protocol = 'amqp10', url = 'amqp://{to_rabbit10}' }},
            {{ name = 'zmq', protocol = 'zmq', pattern = 'push', url = 'tcp://{to_zmq}' }},
            {{ name = 'webhook', url = 'http://{to_webhook}' }},
+           {further_brokers}
            {zmq_sources}
          ]
          [gateway]
@@ -388,9 +493,8 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     };
     gateway.configure(&routes.config());
     deployment.gateways = vec![gateway, hub];
-    let result = driver::run(deployment, Some(routes), driver::seed(), 2).await;
-    // RabbitMQ would print its log if it were dropped by the panic.
-    drop(rabbit_server);
-    let summary = result.unwrap_or_else(|failure| panic!("{failure}"));
-    report("faults over every pair of source and destination", &summary);
+    let result = driver::run(deployment, Some(routes), driver::seed(), rounds).await;
+    // They would print their logs if they were dropped by the panic.
+    drop(slow_brokers);
+    result.unwrap_or_else(|failure| panic!("{failure}"))
 }

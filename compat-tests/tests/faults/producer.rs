@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::sasl_profile::SaslProfile;
-use fe2o3_amqp::types::messaging::{Message, Properties};
+use fe2o3_amqp::types::messaging::{Header, Message, Properties};
 use fe2o3_amqp::types::primitives::Binary;
 use fe2o3_amqp::{Connection, Sender, Session};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
@@ -274,6 +274,7 @@ async fn link(
             let mut outcomes = Vec::new();
             for payload in next_burst(flow).await {
                 let message = Message::builder()
+                    .header(Header::builder().durable(true).build())
                     .properties(Properties::builder().subject(&*flow.name).build())
                     .data(Binary::from(payload.into_bytes()));
                 outcomes.push(sender.send_batchable(message.build()).await?);
