@@ -7,6 +7,8 @@
 //! cluster, and trust each other. See `docs/decisions/0062-shards.md`.
 
 mod log;
+#[cfg(feature = "test-util")]
+pub mod testing;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-pub use self::log::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
+pub use self::log::{ANY_SEQUENCE, LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use crate::BoxFuture;
 
 /// The most shards of a cluster.
@@ -61,6 +63,15 @@ pub struct Shard {
     pub index: usize,
     /// A number that is higher for each new owner of the shard.
     pub epoch: u64,
+}
+
+/// The storage that the shards of a cluster use for what passes between them.
+#[derive(Debug)]
+pub struct ClusterStorage {
+    /// For each shard, its own connection to the log of [`LogPart::Filters`].
+    pub filter_logs: Vec<Arc<dyn ReplicatedLog>>,
+    /// The capacity of one shard's store in bytes.
+    pub store_bytes: u64,
 }
 
 /// The traits of a [`Channel`].
@@ -121,6 +132,8 @@ pub struct ShardNetwork {
     shards: usize,
     services: Arc<Services>,
     dialer: OnceLock<Arc<dyn ShardDialer>>,
+    /// It must be set before a shard starts, or the shard cannot confirm subscriptions.
+    pub storage: OnceLock<ClusterStorage>,
 }
 
 impl ShardNetwork {
@@ -131,6 +144,7 @@ impl ShardNetwork {
             shards,
             services: Arc::default(),
             dialer: OnceLock::new(),
+            storage: OnceLock::new(),
         })
     }
 

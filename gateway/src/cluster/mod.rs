@@ -40,7 +40,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog, ShardNetwork};
+use weida_bridge::cluster::{ClusterStorage, LogError, LogPart, ReplicatedLog, ShardNetwork};
 use weida_bridge::store::key_hash;
 use weida_cluster::{
     ClusterError, ClusterStatus, Coordinator, CoordinatorError, Profile, SHARDS_SETTING,
@@ -137,6 +137,12 @@ async fn join(
         ShardNetwork::new(count),
         address::choose(config, cluster).await,
     );
+    let logs = (0..count).map(|_| open_log(config, cluster, LogPart::Filters));
+    let storage = ClusterStorage {
+        filter_logs: logs.collect::<Result<_, _>>()?,
+        store_bytes: config.store.max_bytes,
+    };
+    network.storage.get_or_init(|| storage);
     let transport =
         Transport::start(cluster, addresses, identity, &network, observed.clone()).await?;
     let network = (count > 1).then_some(network);

@@ -170,6 +170,12 @@ pub(crate) async fn import(
         }
         let members = open_log(config, cluster, LogPart::Members)?;
         set_shard_count(members, shards).await?;
+        if shards > 1 {
+            // The shards that start first must not rely on the filters of the replaced sessions.
+            let filters = open_log(config, cluster, LogPart::Filters)?;
+            let purged = async { filters.purge(filters.bounds().await?.end).await };
+            purged.await.map_err(weida_cluster::ClusterError::Log)?;
+        }
         let rows = replace_rows(&sources, &targets, own_id, progress).await;
         rows.map_err(storage_failure)
     });

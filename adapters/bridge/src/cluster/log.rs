@@ -10,6 +10,9 @@ use crate::BoxFuture;
 /// The largest record of a [`ReplicatedLog`].
 pub const MAX_RECORD_BYTES: usize = 256 * 1024;
 
+/// The number with which [`ReplicatedLog::append`] appends at any position.
+pub const ANY_SEQUENCE: u64 = 0;
+
 /// The settings of a [`ReplicatedLog`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSpec {
@@ -26,6 +29,8 @@ pub struct LogSpec {
 pub enum LogPart {
     /// The announcements of the gateways.
     Members,
+    /// The topic filters of all shards.
+    Filters,
     /// The store of the shard with this number.
     Shard(usize),
 }
@@ -36,6 +41,7 @@ pub enum LogPart {
 /// may still take effect, even much later.
 pub trait ReplicatedLog: Send + Sync + fmt::Debug {
     /// Appends a record if it would get the number `sequence`, and returns whether it did.
+    /// The log of [`LogPart::Filters`] must also support [`ANY_SEQUENCE`].
     fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>>;
 
     /// Returns the first few records whose number is at least `from`. The server that responds may
