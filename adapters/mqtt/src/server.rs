@@ -21,14 +21,17 @@ pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
 #[cfg(feature = "cluster")]
 use crate::broker::cluster::Mesh;
-use crate::broker::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
+use crate::broker::io::{
+    AcceptLoop, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
+    reauthorize_retained, restore,
+};
 use crate::broker::router::StoredQueues;
 use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
 use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
-use crate::metrics::ListenerMetrics;
+use crate::metrics::{CloseCause, ListenerMetrics};
 use crate::routes::listener::{Egress, IngressRoutes, RetainedResenders};
 
 /// Minimum time allowed for the final store writes, even after the drain timeout.
@@ -192,6 +195,17 @@ impl ServerTask {
         let mut mesh = server.start_mesh(unclaimed, &stop).await;
         #[cfg(not(feature = "cluster"))]
         unclaimed.delete(&**sessions.journal());
+        let contexts = server.current_contexts();
+        for client in std::mem::take(&mut *sessions.interrupted.lock()) {
+            let (event, name) = (
+                ClientEvent::Disconnected(CloseCause::Lost),
+                &client.session_ref().listener,
+            );
+            for context in contexts.iter().filter(|context| *context.name == **name) {
+                context.handlers.publish_event(&client, event);
+            }
+        }
+        drop(contexts);
         // Process overdue expiries and wills before any client connects.
         sessions.process_overdue_deadlines();
         let mut listener_tasks = JoinSet::new();

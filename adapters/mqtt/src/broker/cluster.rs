@@ -1,5 +1,5 @@
 //! Spreads the sessions of a broker over the shards of a cluster. See
-//! `docs/decisions/0062-shards.md`.
+//! `docs/decisions/0062-shards.md` and `docs/decisions/0063-between-shards.md`.
 //!
 //! The rest of the crate calls this module only in places marked `#[cfg(feature = "cluster")]`, and
 //! through the items that `broker/standalone.rs` replaces.
@@ -9,8 +9,8 @@
 //! | `relay`, `handshake` | Pass each client from a front end to its shard |
 //! | `remote` | The subscribers on other shards, and the queues to them |
 //! | `router` | The part of a publish that concerns other shards |
-//! | `retained` | Orders the changes of retained messages across shards |
-//! | `mesh` | The tasks that exchange messages and filters with other shards |
+//! | `retained` | Makes the retained messages of all shards converge |
+//! | `mesh` | The tasks that exchange messages, filters and retained messages with other shards |
 //! | `forwarded` | A connection's publishes that wait for other shards |
 //! | `balance` | Moves the messages of shared subscriptions between shards |
 
@@ -25,7 +25,6 @@ mod router;
 
 use std::sync::Arc;
 
-use tokio_util::sync::CancellationToken;
 use weida_bridge::ComponentContext;
 use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 
@@ -33,12 +32,13 @@ pub(crate) use self::forwarded::{ForwardedPublishes, first_reply};
 pub(super) use self::handshake::{RelayHandshake, announce_login, relay_connection, serve_channel};
 pub(crate) use self::mesh::Mesh;
 pub(crate) use self::relay::{ListenerRole, ShardEnd};
-use self::remote::{Audience, FilterChange, Forward, ForwardMode, ShareLoad};
-pub(crate) use self::remote::{Exchange, ForwardResult, Forwarded, Peers, RemoteGroup};
+use self::remote::{
+    Audience, Content, ContentFrame, FilterChange, ForwardMode, PublishFrame, ShareLoad,
+};
+pub(crate) use self::remote::{ForwardResult, Forwarded, Peers, RemoteGroup};
 pub(super) use self::retained::RetainedVersions;
 pub(crate) use self::router::{ForwardOptions, Scope};
-use super::GroupHandle;
-use super::router::{Router, StoredQueues};
+use super::router::Router;
 use super::session::Journal;
 use crate::config::ShareStrategy;
 
@@ -67,10 +67,16 @@ pub(crate) struct LocalShard {
 
 impl LocalShard {
     /// Returns `None` unless the component is a shard.
-    pub(crate) fn new(cx: &ComponentContext) -> Option<Self> {
+    pub(crate) fn new(cx: &ComponentContext, journal: &Arc<dyn Journal>) -> Option<Self> {
         let cluster = cx.process.cluster.as_ref()?;
         let (shard, network) = (cluster.shard?, Arc::clone(&cluster.network));
-        let peers = Arc::new(Peers::new(shard.index, network.shards()));
+        let store_bytes = network.storage.get().map_or(u64::MAX, |it| it.store_bytes);
+        let peers = Arc::new(Peers::new(
+            shard.index,
+            network.shards(),
+            journal,
+            store_bytes,
+        ));
         Some(Self {
             shard,
             network,
@@ -80,28 +86,7 @@ impl LocalShard {
 
     /// Extends the router of the listener group `name` to the other shards.
     pub(crate) fn join(&self, router: Router, name: &Arc<str>, strategy: ShareStrategy) -> Router {
+        self.peers.comparisons.request();
         router.with_remote(RemoteGroup::new(&self.peers, name, strategy))
-    }
-
-    /// Connects to the other shards, which may have members for the `unclaimed` queues, and waits
-    /// briefly for their filters. `stop` is the token that closes this shard's connections.
-    pub(crate) async fn start_mesh(
-        &self,
-        journal: &Arc<dyn Journal>,
-        unclaimed: StoredQueues,
-        groups: impl Fn() -> Vec<(Arc<str>, GroupHandle)> + Send + Sync + 'static,
-        stop: &CancellationToken,
-    ) -> Mesh {
-        self.peers.stop.get_or_init(|| stop.clone());
-        let mesh = Mesh::start(
-            self.shard,
-            &self.network,
-            &self.peers,
-            journal,
-            unclaimed,
-            groups,
-        );
-        mesh.wait_for_filters().await;
-        mesh
     }
 }

@@ -36,7 +36,7 @@ pub(crate) use budget::{
 };
 pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
 pub(crate) use copy::{InFlightCopy, MessageCopy};
-pub(crate) use inbound_qos2::{ExchangeId, InboundQos2, Qos2Identity, Qos2State, StoredPacketId};
+pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
     RetainedChange, SessionRecord, StoreHealth,
@@ -371,11 +371,11 @@ impl Session {
     }
 
     /// Stores the will of a session that is not durable. After a crash, the session is restored as
-    /// expired, which publishes the will. CONNACK does not wait for this write.
-    fn store_will(&self, will: &Will, record: &SessionRecord<'_>) {
+    /// expired, which publishes the will and the event. CONNACK does not wait for this write.
+    fn store_will(&self, will: Option<&Will>, record: &SessionRecord<'_>) {
         let key = StoredKey::of(&self.key);
         self.has_stored_will.store(true, Ordering::Relaxed);
-        self.journal().save_will(key, Some(will));
+        self.journal().save_will(key, will);
         self.journal().save_session(key, record);
     }
 

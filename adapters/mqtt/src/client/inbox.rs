@@ -10,7 +10,7 @@ use std::hash::BuildHasher;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 use weida_bridge::AckTag;
 
-use crate::broker::session::{InboundQos2, JournalToken, Persister, Qos2State, StoredPacketId};
+use crate::broker::session::{InboundQos2, JournalToken, Persister, Qos2State};
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 use crate::routes::client::Disposition;
 
@@ -40,10 +40,10 @@ struct Unacked {
 
 impl Inbox {
     /// Starts persisting QoS 2 identifiers, and restores the `ids` of an earlier run.
-    pub(super) fn restore(&mut self, persister: Persister, ids: &[StoredPacketId]) {
+    pub(super) fn restore(&mut self, persister: Persister, ids: &[PacketId]) {
         let mut received = InboundQos2::for_broker(persister);
         received.restore(ids);
-        for &(packet_id, _) in ids {
+        for &packet_id in ids {
             received.resolve(packet_id, Some(Qos2State::Accepted(ReasonCode::Success)));
         }
         self.received = received;

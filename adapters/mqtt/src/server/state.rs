@@ -121,6 +121,8 @@ impl ServerState {
         journal: Arc<dyn Journal>,
     ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
+        #[cfg(feature = "cluster")]
+        let shard = LocalShard::new(cx, &journal);
         let mut sessions = SessionTable::new(&config.limits, journal);
         sessions.stores_all_wills = config.stores_all_wills;
         let server = Self {
@@ -131,7 +133,7 @@ impl ServerState {
             resends_retained: is_primary(cx),
             is_shard: is_shard(cx),
             #[cfg(feature = "cluster")]
-            shard: LocalShard::new(cx),
+            shard,
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
@@ -170,7 +172,7 @@ impl ServerState {
             server.groups().values().map(describe).collect()
         };
         let journal = self.sessions.journal();
-        Some(shard.start_mesh(journal, unclaimed, groups, stop).await)
+        Some(Mesh::start(shard, journal, unclaimed, groups, stop).await)
     }
 
     fn destination(&self, group: &ListenerGroup) -> GroupHandle {

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional, duplex};
 use tokio::time::{Instant, sleep, timeout};
+use weida_bridge::cluster::{ANY_SEQUENCE, ReplicatedLog as _};
 use weida_bridge::config::Count;
-use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Resent, Store as _};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{
+    AckOn, ConnectionState, DropCause, MemoryRouteTable, Outcome, Resent, RouteTable as _,
+    Store as _,
+};
 use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::codec::{
     Packet, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter,
@@ -18,7 +22,7 @@ use weida_mqtt::config::Reassign;
 use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, Disk, TestCluster, egress, envelope, eventually, persistent_config,
-    persistent_options,
+    persistent_options, push_route,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
@@ -71,10 +75,30 @@ fn rows(disk: &Disk, table: Table) -> usize {
 
 /// Returns the retained message of `t` that a new subscriber gets.
 async fn retained_on(cluster: &TestCluster, shard: usize) -> Option<Vec<u8>> {
-    let mut client = subscriber(cluster, shard, "late", "t").await;
-    let publish = timeout(QUIET_PERIOD, client.next_message()).await.ok()?;
-    assert!(publish.retain);
-    Some(publish.payload.to_vec())
+    let mut client = cluster.client_on(shard, "late").await;
+    let filter = TopicFilter::parse("t").unwrap();
+    let subscribe = Subscribe {
+        packet_id: client.next_packet_id(),
+        properties: SubscribeProperties::default(),
+        filters: [(filter, SubscribeOptions::new(QoS::AtLeastOnce))]
+            .into_iter()
+            .collect(),
+    };
+    client.send(&Packet::Subscribe(subscribe)).await;
+    // Messages can precede the SUBACK, including live ones that have waited for this shard.
+    let mut limit = Duration::from_secs(10);
+    loop {
+        match timeout(limit, client.next()).await.ok()?.unwrap() {
+            Packet::Publish(publish) if publish.retain => return Some(publish.payload.to_vec()),
+            Packet::Suback(_) => limit = QUIET_PERIOD,
+            _ => {}
+        }
+    }
+}
+
+async fn wait_for_retained(cluster: &TestCluster, shard: usize, expected: Option<&[u8]>) {
+    let converged = async { while retained_on(cluster, shard).await.as_deref() != expected {} };
+    timeout(Duration::from_secs(10), converged).await.unwrap();
 }
 
 #[tokio::test]
@@ -132,7 +156,7 @@ async fn puback_waits_for_the_store_of_the_subscriber() {
 }
 
 #[tokio::test]
-async fn shard_without_owner_delays_only_its_own_messages_and_loses_none() {
+async fn messages_for_a_shard_without_owner_are_acknowledged_and_survive_their_own_shard() {
     let mut cluster = start(2).await;
     offline_subscriber(&cluster, 1, "t").await;
     let mut publisher = cluster.client_on(0, "publisher").await;
@@ -143,16 +167,73 @@ async fn shard_without_owner_delays_only_its_own_messages_and_loses_none() {
     for _ in 0..1000 {
         publisher.publish("t", b"dropped", QoS::AtMostOnce).await;
     }
-    for number in 5..10 {
-        publisher.publish("t", &[number], QoS::AtLeastOnce).await;
-    }
-    publisher.ping().await;
+    publish_numbers(&mut publisher, 5..8).await;
+    cluster.kill_shard(0).await;
+    cluster.start_shard(0).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    let code = publisher.publish_acked("other", b"").await;
+    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
+    publish_numbers(&mut publisher, 8..10).await;
     cluster.start_shard(1).await;
-    for _ in 5..10 {
-        assert_eq!(publisher.puback().await.1, ReasonCode::Success);
-    }
     let mut resumed = persistent_client(&cluster, 1).await;
     assert_eq!(consume(&mut resumed, 10).await, Vec::from_iter(0..10));
+    let is_deleted = || rows(&cluster.disks[0], Table::Forward) == 0;
+    eventually("the rows are deleted", is_deleted).await;
+}
+
+#[tokio::test]
+async fn puback_for_a_shard_without_owner_waits_for_the_store_of_the_publisher() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    cluster.kill_shard(1).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    cluster.disks[0].0.hold_commits();
+    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
+    publisher.assert_silent_for(QUIET_PERIOD).await;
+    cluster.disks[0].0.release_commits();
+    assert_eq!(publisher.puback().await.1, ReasonCode::Success);
+}
+
+#[tokio::test]
+async fn long_absence_of_a_shard_refuses_only_the_messages_that_it_must_store() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    let _dashboard = subscriber(&cluster, 1, "dashboard", "#").await;
+    cluster.kill_shard(1).await;
+    let (mut publisher, large) = (cluster.client_on(0, "publisher").await, vec![0; 512 << 10]);
+    for _ in 0..64 {
+        assert!(!publisher.publish_acked("other", &large).await.is_error());
+    }
+    let mut accepted = 0;
+    while publisher.publish_acked("t", &large).await == ReasonCode::Success {
+        accepted += 1;
+    }
+    // A quarter of the store is for the other shard, and half of that for persistent sessions.
+    assert!((15..=16).contains(&accepted), "{accepted}");
+    assert_eq!(publisher.retain("other", b"1").await, ReasonCode::Success);
+    let mut legacy = cluster.front.client_v4(&cluster.id_on(0, "legacy")).await;
+    legacy.publish("t", &[1], QoS::AtLeastOnce).await;
+    legacy.assert_silent_for(QUIET_PERIOD).await;
+}
+
+#[tokio::test]
+async fn full_store_of_a_shard_leaves_no_publisher_of_another_without_an_answer() {
+    let cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    let mut reader = subscriber(&cluster, 1, "reader", "other").await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    cluster.disks[1].set_full(true);
+    publish_numbers(&mut publisher, 0..1).await;
+    let code = publisher.publish_acked("t", &[1]).await;
+    assert_eq!(code, ReasonCode::QuotaExceeded);
+    assert_eq!(publisher.retain("other", &[2]).await, ReasonCode::Success);
+    assert_eq!(consume(&mut reader, 1).await, [2]);
+    cluster.disks[1].set_full(false);
+    while publisher.publish_acked("t", &[3]).await != ReasonCode::Success {
+        sleep(QUIET_PERIOD).await;
+    }
+    let mut resumed = persistent_client(&cluster, 1).await;
+    assert_eq!(consume(&mut resumed, 2).await, [0, 3]);
 }
 
 #[tokio::test]
@@ -162,12 +243,10 @@ async fn new_owner_keeps_messages_for_a_shard_whose_filters_it_does_not_know() {
         offline_subscriber(&cluster, 1, filter).await;
         cluster.kill_shard(1).await;
         cluster.kill_shard(0).await;
+        cluster.filter_log.wipe();
         cluster.start_shard(0).await;
-        let mut publisher = cluster.client_on(0, "publisher").await;
-        publisher.publish("t", &[1], QoS::AtLeastOnce).await;
-        publisher.assert_silent_for(QUIET_PERIOD).await;
+        publish_numbers(&mut cluster.client_on(0, "publisher").await, 1..2).await;
         cluster.start_shard(1).await;
-        assert_eq!(publisher.puback().await.1, ReasonCode::Success);
         assert_eq!(
             consume(&mut persistent_client(&cluster, 1).await, 1).await,
             [1]
@@ -176,24 +255,69 @@ async fn new_owner_keeps_messages_for_a_shard_whose_filters_it_does_not_know() {
 }
 
 #[tokio::test]
-async fn suback_of_a_new_filter_waits_for_all_shards() {
+async fn suback_does_not_wait_for_a_shard_without_owner() {
     let mut cluster = start(2).await;
-    let _first = subscriber(&cluster, 0, "first", "known").await;
     cluster.kill_shard(1).await;
-    let mut client = subscriber(&cluster, 0, "second", "known").await;
-    let filter = TopicFilter::parse("new").unwrap();
-    let subscribe = Subscribe {
-        packet_id: client.next_packet_id(),
-        properties: SubscribeProperties::default(),
-        filters: [(filter, SubscribeOptions::new(QoS::AtLeastOnce))]
-            .into_iter()
-            .collect(),
-    };
-    client.send(&Packet::Subscribe(subscribe)).await;
-    client.publish_acked("other", b"").await;
-    client.assert_silent_for(QUIET_PERIOD).await;
+    let mut client = subscriber(&cluster, 0, "reader", "t").await;
     cluster.start_shard(1).await;
-    assert_eq!(client.suback().await.codes, [ReasonCode::GrantedQos1]);
+    publish_numbers(&mut cluster.client_on(1, "publisher").await, 1..2).await;
+    assert_eq!(consume(&mut client, 1).await, [1]);
+}
+
+#[tokio::test]
+async fn filter_log_stays_short_and_still_has_all_filters() {
+    let mut cluster = start(2).await;
+    let mut client = persistent_client(&cluster, 1).await;
+    client.subscribe("t", QoS::AtLeastOnce).await;
+    let filters = Vec::from_iter((0..100).map(|number| format!("long/{number:01000}")));
+    let filters = Vec::from_iter(filters.iter().map(String::as_str));
+    while cluster.filter_log.bounds().await.unwrap().start < 10 {
+        let parse = |text| {
+            (
+                TopicFilter::parse(text).unwrap(),
+                SubscribeOptions::new(QoS::AtMostOnce),
+            )
+        };
+        let subscribe = Subscribe {
+            packet_id: client.next_packet_id(),
+            properties: SubscribeProperties::default(),
+            filters: filters.iter().copied().map(parse).collect(),
+        };
+        client.send(&Packet::Subscribe(subscribe)).await;
+        client.suback().await;
+        client.unsubscribe(&filters).await;
+    }
+    cluster.kill_shard(1).await;
+    cluster.kill_shard(0).await;
+    cluster.start_shard(0).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    let code = publisher.publish_acked("other", b"").await;
+    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
+    publish_numbers(&mut publisher, 0..1).await;
+}
+
+#[tokio::test]
+async fn late_record_of_a_former_owner_does_not_replace_the_filters() {
+    let mut cluster = start(2).await;
+    let _first = subscriber(&cluster, 1, "first", "old").await;
+    let stale = cluster.filter_log.read(1).await.unwrap();
+    cluster.kill_shard(1).await;
+    cluster.start_shard(1).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    cluster.kill_shard(1).await;
+    for (_, record) in stale {
+        cluster
+            .filter_log
+            .append(ANY_SEQUENCE, record)
+            .await
+            .unwrap();
+    }
+    cluster.kill_shard(0).await;
+    cluster.start_shard(0).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publish_numbers(&mut publisher, 0..1).await;
+    let code = publisher.publish_acked("old", b"").await;
+    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
 }
 
 #[tokio::test]
@@ -203,8 +327,7 @@ async fn qos2_message_that_its_shard_did_not_forward_before_a_crash_is_not_lost(
     cluster.stop_shard(1).await;
     let mut publisher = persistent_client(&cluster, 0).await;
     let packet_id = publisher.publish("t", &[1], QoS::ExactlyOnce).await;
-    // The packet identifier is stored by now.
-    publisher.assert_silent_for(QUIET_PERIOD).await;
+    publisher.pubrec().await;
     cluster.kill_shard(0).await;
     cluster.start_shard(0).await;
     cluster.start_shard(1).await;
@@ -248,8 +371,8 @@ async fn qos2_message_is_delivered_once_although_its_publisher_repeats_it_after_
         let mut resumed = persistent_client(&cluster, 1).await;
         assert_eq!(consume(&mut resumed, 2).await, [1, 1]);
         resumed.assert_silent_for(QUIET_PERIOD).await;
-        let is_released = || rows(&cluster.disks[1], Table::Exchange) == 0;
-        eventually("the exchanges are released", is_released).await;
+        let is_released = || rows(&cluster.disks[0], Table::Forward) == 0;
+        eventually("the rows are deleted", is_released).await;
     }
 }
 
@@ -276,7 +399,7 @@ async fn qos2_message_is_delivered_once_although_its_result_is_lost_in_a_crash()
 }
 
 #[tokio::test]
-async fn qos2_message_is_forwarded_only_after_its_exchange_is_stored() {
+async fn qos2_message_is_forwarded_only_after_it_is_stored() {
     let cluster = start(2).await;
     let mut subscriber = subscriber(&cluster, 1, "subscriber", "t").await;
     let mut publisher = persistent_client(&cluster, 0).await;
@@ -316,6 +439,52 @@ async fn all_shards_store_a_retained_message_and_its_deletion() {
         for shard in 0..3 {
             assert_eq!(retained_on(&cluster, shard).await, expected);
         }
+    }
+}
+
+#[tokio::test]
+async fn shard_that_has_missed_retained_changes_gets_them_by_comparison() {
+    for (payload, expected) in [(&b"2"[..], Some(b"2".to_vec())), (b"", None)] {
+        let mut cluster = start(2).await;
+        cluster.client_on(1, "first").await.retain("t", b"1").await;
+        cluster.kill_shard(1).await;
+        let code = cluster
+            .client_on(0, "second")
+            .await
+            .retain("t", payload)
+            .await;
+        assert_eq!(code, ReasonCode::Success);
+        cluster.kill_shard(0).await;
+        cluster.start_shard(1).await;
+        cluster.start_shard(0).await;
+        for shard in [1, 0] {
+            wait_for_retained(&cluster, shard, expected.as_deref()).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn will_from_a_killed_shard_replaces_only_earlier_messages() {
+    for is_back in [false, true] {
+        let mut config = persistent_config();
+        config.stores_all_wills = true;
+        let mut cluster = TestCluster::start(config, 2).await;
+        let mut watcher = subscriber(&cluster, 1, "watcher", "t").await;
+        let mut options = ConnectOptions::v5(&cluster.id_on(0, "device")).will("t", "0", None);
+        options.connect.will.as_mut().unwrap().retain = true;
+        let mut device = cluster.connect(options).await;
+        device.retain("t", b"1").await;
+        cluster.kill_shard(0).await;
+        if is_back {
+            cluster.client_on(1, "device").await.retain("t", b"2").await;
+        }
+        cluster.start_shard(0).await;
+        let last = if is_back { b'2' } else { b'0' };
+        assert_eq!(consume(&mut watcher, 2).await, [b'1', last]);
+        for shard in 0..2 {
+            wait_for_retained(&cluster, shard, Some(&[last])).await;
+        }
+        watcher.assert_silent_for(QUIET_PERIOD).await;
     }
 }
 
@@ -472,20 +641,21 @@ async fn queue_waits_for_a_member_on_another_shard_that_moves() {
 }
 
 #[tokio::test]
-async fn new_owner_passes_a_message_on_to_members_that_it_does_not_know_yet() {
+async fn new_owner_without_members_stores_a_message_that_it_passes_on() {
     let mut cluster = start(3).await;
     let _worker = subscriber(&cluster, 1, "worker", "$share/g/t").await;
     offline_subscriber(&cluster, 2, "$share/g/t").await;
     cluster.kill_shard(2).await;
     cluster.kill_shard(1).await;
     let mut publisher = cluster.client_on(0, "publisher").await;
-    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
-    publisher.ping().await;
+    publish_numbers(&mut publisher, 1..2).await;
     // The message waits for shard 1, whose member has ended with its previous owner.
     cluster.start_shard(1).await;
-    publisher.assert_silent_for(QUIET_PERIOD).await;
+    let is_passed_on = || rows(&cluster.disks[0], Table::Forward) == 0;
+    eventually("shard 1 has taken it", is_passed_on).await;
+    cluster.kill_shard(1).await;
+    cluster.start_shard(1).await;
     cluster.start_shard(2).await;
-    assert_eq!(publisher.puback().await.1, ReasonCode::Success);
     let mut member = persistent_client(&cluster, 2).await;
     assert_eq!(consume(&mut member, 1).await, [1]);
 }
@@ -507,44 +677,6 @@ async fn member_that_hangs_does_not_hold_up_the_queue_of_another_shard() {
     let mut received = consume(&mut worker(2).await, 199).await;
     received.push(held);
     assert!(BTreeSet::from_iter(received).into_iter().eq(0..200));
-}
-
-#[tokio::test]
-async fn repeated_forward_is_not_acknowledged_before_the_copy_that_was_passed_on() {
-    let mut cluster = start(3).await;
-    let mut leaving = subscriber(&cluster, 1, "leaves", "$share/g/t").await;
-    offline_subscriber(&cluster, 2, "$share/g/t").await;
-    // Intercept the channel from shard 0 to shard 1.
-    let service = cluster.network.service(1, "mqtt/mesh").unwrap();
-    let mut intercepted = cluster.network.listen(1, "mqtt/mesh");
-    cluster.stop_shard(0).await;
-    cluster.start_shard(0).await;
-    let mut sender = intercepted.recv().await.unwrap();
-    let (mut receiver, channel) = duplex(1 << 16);
-    service.send(Box::new(channel)).await.unwrap();
-    let mut publisher = cluster.client_on(0, "publisher").await;
-    tokio::select! {
-        _ = copy_bidirectional(&mut sender, &mut receiver) => panic!("the channel has ended"),
-        _ = publisher.publish_acked("other", b"") => {}
-    }
-
-    // Shard 0 does not learn that the member has left, so shard 1 must pass the message on.
-    cluster.kill_shard(2).await;
-    leaving.unsubscribe(&["$share/g/t"]).await;
-    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
-    let first_byte = sender.read_u8().await.unwrap();
-    receiver.write_u8(first_byte).await.unwrap();
-    let one_way = timeout(QUIET_PERIOD, copy(&mut sender, &mut receiver));
-    one_way.await.unwrap_err();
-    drop((sender, receiver));
-    let channel = intercepted.recv().await.unwrap();
-    service.send(channel).await.unwrap();
-    publisher.assert_silent_for(QUIET_PERIOD).await;
-
-    cluster.start_shard(2).await;
-    assert_eq!(publisher.puback().await.1, ReasonCode::Success);
-    let mut member = persistent_client(&cluster, 2).await;
-    assert_eq!(consume(&mut member, 1).await, [1]);
 }
 
 #[tokio::test]
@@ -627,8 +759,7 @@ async fn at_most_once_route_does_not_wait_for_a_shard_without_an_owner() {
         "{outcome:?}"
     );
     let mut publisher = cluster.client_on(0, "publisher").await;
-    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
-    publisher.ping().await;
+    publish_numbers(&mut publisher, 1..2).await;
 }
 
 #[tokio::test]
@@ -647,48 +778,38 @@ async fn resent_value_does_not_undo_a_deletion_on_another_shard() {
 }
 
 #[tokio::test]
-async fn retained_message_is_not_acknowledged_while_a_shard_lacks_its_listener_group() {
+async fn shard_that_gets_a_listener_group_later_gets_its_retained_messages() {
     let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
     cluster.start_shard(0).await;
-    cluster.config.listeners[0].options.mqtt.group = "other".into();
-    cluster.start_shard(1).await;
+    let mut config = cluster.config.clone();
+    config.listeners[0].options.mqtt.group = "other".into();
+    let routes = MemoryRouteTable::new();
+    cluster.start_shard_with(1, &config, routes).await;
     let mut publisher = cluster.client_on(0, "publisher").await;
-    let code = publisher.publish_acked("t", b"1").await;
-    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
-    let mut publish = message("t", b"2", QoS::AtLeastOnce);
-    publish.retain = true;
-    publisher.publish_with(publish).await;
-    publisher.assert_silent_for(QUIET_PERIOD).await;
+    assert_eq!(publisher.retain("t", b"1").await, ReasonCode::Success);
+    cluster.stop_shard(0).await;
+    cluster.stop_shard(1).await;
+    cluster.start_shard(0).await;
+    cluster.start_shard(1).await;
+    wait_for_retained(&cluster, 1, Some(b"1")).await;
 }
 
 #[tokio::test]
-async fn refused_message_is_not_acknowledged_after_its_result_was_lost() {
+async fn reliable_route_serves_other_shards_while_one_has_no_owner() {
     let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
-    let mut config = cluster.config.clone();
-    config.listeners[0].options.mqtt.group = "other".into();
-    cluster
-        .start_shard_with(1, &config, MemoryRouteTable::new())
-        .await;
-    let service = || cluster.network.service(1, "mqtt/mesh");
-    eventually("shard 1 accepts channels", || service().is_some()).await;
-    let service = service().unwrap();
-    let mut intercepted = cluster.network.listen(1, "mqtt/mesh");
-    cluster.start_shard(0).await;
-    let mut publisher = cluster.client_on(0, "publisher").await;
-    let mut publish = message("t", b"1", QoS::AtLeastOnce);
-    publish.retain = true;
-    publisher.publish_with(publish).await;
-
-    // The first channel carries the message to shard 1, but nothing back.
-    let mut sender = intercepted.recv().await.unwrap();
-    let (mut receiver, channel) = duplex(1 << 16);
-    service.send(Box::new(channel)).await.unwrap();
-    let one_way = timeout(QUIET_PERIOD, copy(&mut sender, &mut receiver));
-    one_way.await.unwrap_err();
-    drop((sender, receiver));
-    let channel = intercepted.recv().await.unwrap();
-    service.send(channel).await.unwrap();
-    publisher.assert_silent_for(QUIET_PERIOD).await;
+    let (route_table, mut config) = (MemoryRouteTable::new(), persistent_config());
+    let probe = route_table.add_egress("out", 4);
+    config.egress = vec![egress("out", AckOn::Receipt)];
+    cluster.start_shard_with(0, &config, route_table).await;
+    cluster.start_shard(1).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    let mut reader = subscriber(&cluster, 0, "reader", "t").await;
+    cluster.kill_shard(1).await;
+    let _outcomes = Vec::from_iter((0..20).map(|number| probe.push(envelope("t", &[number]))));
+    assert_eq!(consume(&mut reader, 20).await, Vec::from_iter(0..20));
+    cluster.start_shard(1).await;
+    let mut resumed = persistent_client(&cluster, 1).await;
+    assert_eq!(consume(&mut resumed, 20).await, Vec::from_iter(0..20));
 }
 
 #[tokio::test]
@@ -727,4 +848,72 @@ async fn shard_keeps_a_retained_message_of_another_beyond_its_own_limit() {
         .retain("v", b"1")
         .await;
     assert_eq!(code, ReasonCode::QuotaExceeded);
+}
+
+#[tokio::test]
+async fn connected_event_is_followed_by_a_disconnected_one_when_the_shard_moves() {
+    for (is_killed, expiry) in [(false, 0), (true, 0), (true, 3600)] {
+        let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
+        let mut config = cluster.config.clone();
+        config.stores_all_wills = true;
+        config.ingress = vec![push_route("events", "$SYS/gateway/clients/#")];
+        let start = async |cluster: &mut TestCluster| {
+            let routes = MemoryRouteTable::new();
+            let events = routes.add_ingress("events", Outcome::Receipt);
+            cluster.start_shard_with(0, &config, routes).await;
+            events
+        };
+        cluster.start_shard(1).await;
+        let (mut events, id) = (start(&mut cluster).await, cluster.id_on(0, "device"));
+        let mut client = cluster
+            .connect(ConnectOptions::v5(&id).expiry(expiry))
+            .await;
+        assert!(events.next().await.topic.as_str().ends_with("/connected"));
+        let disk = cluster.disks[0].clone();
+        eventually("it is stored", || rows(&disk, Table::Session) == 1).await;
+        if is_killed {
+            cluster.kill_shard(0).await;
+            events = start(&mut cluster).await;
+        } else {
+            tokio::join!(
+                cluster.stop_shard(0),
+                async move { client.wait_closed().await }
+            );
+        }
+        let topic = format!("$SYS/gateway/clients/{id}/disconnected");
+        assert_eq!(events.next().await.topic.as_str(), topic);
+    }
+}
+
+#[tokio::test]
+async fn mirror_corrects_a_value_that_it_resent_before_a_change_arrived() {
+    for payload in [&b"2"[..], b""] {
+        let mut cluster = start(2).await;
+        cluster.client_on(0, "first").await.retain("t", b"1").await;
+        cluster.stop_shard(0).await;
+        cluster
+            .client_on(1, "second")
+            .await
+            .retain("t", payload)
+            .await;
+        cluster.stop_shard(1).await;
+        let (routes, mut config) = (MemoryRouteTable::new(), cluster.config.clone());
+        routes.add_route("up", RouteSettings::default());
+        let mut sink = routes.sink(&"up".into()).unwrap();
+        sink.set_state(ConnectionState::Connected);
+        config.ingress = vec![push_route("up", "t")];
+        cluster.start_shard_with(0, &config, routes).await;
+        cluster.client_on(0, "third").await.ping().await;
+        sink.request_resync();
+        let mut next = async || {
+            let mut batch = Vec::new();
+            let received = timeout(Duration::from_secs(10), sink.recv_many(&mut batch, 1));
+            received.await.unwrap();
+            sink.complete([(batch[0].id, Outcome::Receipt)]);
+            batch[0].envelope.payload.clone()
+        };
+        assert_eq!(next().await, "1");
+        cluster.start_shard(1).await;
+        assert_eq!(next().await, payload);
+    }
 }

@@ -115,13 +115,16 @@ mod tests {
     use super::*;
     use crate::broker::cluster::{ForwardMode, Peers, RemoteGroup};
     use crate::broker::router::test_message;
+    use crate::broker::session::{Journal, NoopJournal};
     use crate::config::ShareStrategy;
 
     /// Returns a function that forwards a message with a filter and a number of hops.
     fn forwarder() -> impl Fn(&Bytes, u8) -> Arc<Forwarded> {
-        let peers = Arc::new(Peers::new(0, 2));
+        let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
+        let peers = Arc::new(Peers::new(0, 2, &journal, u64::MAX));
         let remote = RemoteGroup::new(&peers, &"g".into(), ShareStrategy::default());
-        move |filter, hops| remote.pass_on(1, filter, &test_message("t"), ForwardMode::Client, hops)
+        let mode = ForwardMode::Request;
+        move |filter, hops| remote.pass_on(1, filter, &test_message("t"), mode, hops).0
     }
 
     #[test]

@@ -1,22 +1,25 @@
-//! Exchanges messages and topic filters with the other shards of a cluster.
+//! The tasks that connect a shard to the others of its cluster.
 //!
 //! Each shard opens one channel to every other:
 //!
 //! ```text
-//! sender --- Hello, Publish, Confirm, Release -------> receiver
-//!        <-- Filters, Result, Slow, Stalled, Retry ---
+//! sender --- Hello, Publish, Ping, Confirm ----------------> receiver
+//!        <-- Pong, Version, Result, Slow, Stalled, Retry ---
 //! ```
 //!
-//! The sender matches its publishes against the receiver's filters (see `remote`). The
-//! receiver queues them for its sessions, and reports each result when the copies are stored. See
-//! `docs/decisions/0062-shards.md`.
+//! The sender matches its publishes against the receiver's filters (see `remote`), which it reads
+//! from the filter log. The receiver queues them for its sessions, and reports each result when the
+//! copies are stored. See `docs/decisions/0063-between-shards.md`.
 
+mod comparison;
 mod delivery;
+mod filter_log;
 mod receiver;
 mod sender;
 mod shares;
 mod wire;
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,10 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::cluster::{Shard, ShardNetwork};
 
+use super::remote::TICK;
+use super::{LocalShard, Peers};
 use crate::broker::GroupHandle;
-use crate::broker::cluster::Peers;
 use crate::broker::router::StoredQueues;
-use crate::broker::session::Journal;
+use crate::broker::session::{CommitWaiter, Journal, JournalToken, StoreHealth};
 
 /// The name of the service that each shard offers.
 const SERVICE: &str = "mqtt/mesh";
@@ -38,8 +42,12 @@ const SERVICE: &str = "mqtt/mesh";
 /// gateway may have to reach their next owners first.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// How long a shard that starts waits for the filters of the others.
-const FILTERS_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a shard that starts waits for the filters and retained messages of all others. It then
+/// waits twice as long for those of half of the shards.
+const START_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How often a task that waits for the store checks whether the store is still healthy.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the listener groups of the current configuration, with their names.
 type Groups = Box<dyn Fn() -> Vec<(Arc<str>, GroupHandle)> + Send + Sync>;
@@ -66,14 +74,18 @@ pub(crate) struct Mesh {
 impl Mesh {
     /// Starts the tasks. The stored sessions must have been restored, or the other shards would not
     /// forward their messages.
-    pub(super) fn start(
-        shard: Shard,
-        network: &Arc<ShardNetwork>,
-        peers: &Arc<Peers>,
+    ///
+    /// It waits briefly for the other shards, so that wills and new subscribers see their retained
+    /// messages. `stop` is the token that closes this shard's connections.
+    pub(crate) async fn start(
+        local: &LocalShard,
         journal: &Arc<dyn Journal>,
         unclaimed: StoredQueues,
         groups: impl Fn() -> Vec<(Arc<str>, GroupHandle)> + Send + Sync + 'static,
+        stop: &CancellationToken,
     ) -> Self {
+        let (shard, network, peers) = (local.shard, &local.network, &local.peers);
+        peers.stop.get_or_init(|| stop.clone());
         let state = Arc::new(MeshState {
             shard,
             id: rand::random(),
@@ -83,20 +95,36 @@ impl Mesh {
             groups: Box::new(groups),
             stop: CancellationToken::new(),
         });
-        let mut tasks = JoinSet::new();
-        let channels = network.listen(shard.index, SERVICE);
-        tasks.spawn(receiver::accept(Arc::clone(&state), channels));
-        tasks.spawn(shares::balance(Arc::clone(&state), unclaimed));
-        for other in peers.others() {
-            tasks.spawn(sender::run(Arc::clone(&state), other));
+        let (mut tasks, mesh) = (JoinSet::new(), || Arc::clone(&state));
+        let listen = |service| network.listen(shard.index, service);
+        tasks.spawn(receiver::accept(mesh(), listen(SERVICE)));
+        let mut this = Self {
+            state: mesh(),
+            tasks,
+        };
+        let round = peers.comparisons.request();
+        this.spawn(comparison::accept(mesh(), listen(comparison::SERVICE)));
+        this.spawn(shares::balance(mesh(), unclaimed));
+        this.spawn(tick(Arc::clone(peers)));
+        if let Some(storage) = network.storage.get() {
+            let log = Arc::clone(&storage.filter_logs[shard.index]);
+            this.spawn(filter_log::run(mesh(), log));
         }
-        Self { state, tasks }
+        for other in peers.others() {
+            this.spawn(sender::run(mesh(), other));
+            this.spawn(sender::release(mesh(), other));
+            this.spawn(comparison::run(mesh(), other));
+        }
+        let (compared, shards) = (|| peers.comparisons.count(round), network.shards());
+        wait_until(START_TIMEOUT, || peers.knows_all() && compared() == shards).await;
+        wait_until(2 * START_TIMEOUT, || compared() > shards / 2).await;
+        this
     }
 
-    /// Waits briefly for the filters of the other shards. Until they arrive, each of those shards
-    /// gives a message to its own members of a shared subscription.
-    pub(super) async fn wait_for_filters(&self) {
-        wait_until(FILTERS_TIMEOUT, || self.state.peers.knows_all()).await;
+    /// Runs `task` until the mesh stops.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.state.stop.clone().run_until_cancelled_owned(task);
+        self.tasks.spawn(async { task.await.unwrap_or_default() });
     }
 
     /// Waits until a task panics. This method is cancel safe.
@@ -113,9 +141,9 @@ impl Mesh {
     /// Finishes the messages in flight in both directions, in bounded time.
     pub(crate) async fn close(mut self) {
         let peers = &self.state.peers;
-        let is_flushed = || peers.others().all(|shard| peers.link(shard).is_empty());
-        if !wait_until(FLUSH_TIMEOUT, is_flushed).await {
-            let messages: usize = peers.others().map(|shard| peers.link(shard).close()).sum();
+        let unflushed = || peers.others().map(|shard| peers.link(shard).unflushed());
+        if !wait_until(FLUSH_TIMEOUT, || unflushed().all(|count| count == 0)).await {
+            let messages: usize = unflushed().sum();
             warn!(
                 messages,
                 "stopping before other shards have confirmed all messages"
@@ -136,11 +164,29 @@ impl Drop for Mesh {
 }
 
 impl MeshState {
+    /// Waits for `commit`, unless the store is full or failing.
+    async fn wait_for_store(&self, commit: JournalToken) {
+        let mut store = CommitWaiter::new(&self.journal);
+        while commit != JournalToken::COMMITTED && self.journal.health() == StoreHealth::Healthy {
+            let committed = poll_fn(|cx| store.poll(commit, cx));
+            if timeout(HEALTH_INTERVAL, committed).await.is_ok() {
+                return;
+            }
+        }
+    }
+
     /// Makes the routes retry the messages that had no subscriber, or one with a full queue.
     fn notify_routes(&self) {
         for (_, group) in (self.groups)() {
             group.router.waiting_sinks().notify_routes();
         }
+    }
+}
+
+async fn tick(peers: Arc<Peers>) {
+    loop {
+        sleep(TICK).await;
+        peers.others().for_each(|shard| peers.link(shard).tick());
     }
 }
 

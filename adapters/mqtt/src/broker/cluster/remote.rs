@@ -1,67 +1,71 @@
 //! The subscribers on the other shards of a cluster.
 //!
 //! Each shard has a copy of the filters of all others. A publish is matched against them like
-//! against local subscriptions, and queued on the [`Link`] to each shard that needs it. The tasks in
-//! `mesh` move the messages and the filters.
+//! against local subscriptions, and queued on the [`Link`] to each shard that needs it. Nothing here
+//! does I/O. The tasks in `mesh` move the messages and the filters.
 
-mod exchange;
 mod filters;
+mod forward;
 mod interest;
 mod link;
+mod result;
+mod rounds;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::MAX_SHARDS;
 
-use self::exchange::DeliveredExchanges;
-pub(crate) use self::exchange::Exchange;
 use self::filters::RemoteFilters;
+pub(crate) use self::forward::{
+    Audience, Content, ContentFrame, Forward, ForwardMode, Header, PublishFrame,
+};
 use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
-use self::link::{Completion, Link};
-pub(crate) use self::link::{Forward, ForwardMode, ForwardResult, Forwarded};
-use crate::broker::router::{FanOut, Message, PublishContext, ShareGroup};
+pub(super) use self::link::TICK;
+use self::link::{Link, WHOLE_SHARD};
+use self::result::Completion;
+pub(crate) use self::result::{ForwardResult, Forwarded};
+use self::rounds::Rounds;
+use crate::broker::router::{FanOut, Message, ShareGroup};
+use crate::broker::session::{Journal, JournalToken};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::ShareStrategy;
 
-/// The most times that a message is passed on because its shared subscription has left the shard.
+/// The most times that a message is passed on because its shared subscription has left the shard,
+/// unless it is stored.
 const MAX_HOPS: u8 = 4;
 
 /// One shard's view of all others.
 #[derive(Debug)]
 pub(crate) struct Peers {
     /// The number of this shard.
-    own: usize,
+    pub(super) own: usize,
     /// By shard. The link to this shard is unused.
     links: Box<[Link]>,
-    /// One bit for each shard whose filters have not arrived yet. It gets every message.
+    /// One bit for each shard whose filters are not in the log. It gets every message.
     unknown: AtomicU64,
+    created_at: Instant,
+    /// Nanoseconds after `created_at`. Until then, no SUBACK is sent for a filter that is missing
+    /// here. After that, every shard gets every message.
+    complete_until: AtomicU64,
     /// By listener group, including groups that this shard does not have yet.
     filters: Mutex<HashMap<Arc<str>, Arc<RwLock<RemoteFilters>>>>,
     /// The highest version of a retained message that this shard has seen.
-    clock: AtomicU64,
+    pub(super) clock: AtomicU64,
     /// The token that closes this shard's connections.
     pub(crate) stop: OnceLock<CancellationToken>,
     pub(crate) interest: Interest,
-    pub(crate) delivered: DeliveredExchanges,
-}
-
-/// The subscriptions of a shard that get a forwarded message.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Audience {
-    /// All sessions, and these shared subscriptions.
-    With(BTreeSet<Bytes>),
-    /// All sessions, and all shared subscriptions except these.
-    Without(BTreeSet<Bytes>),
-    /// Only this shared subscription.
-    Share(Bytes),
+    /// The reads of the filter log to its end, by worker 0.
+    pub(super) reads: Rounds,
+    /// The comparisons of the retained messages with those of each shard.
+    pub(super) comparisons: Rounds,
 }
 
 /// The part of [`Peers`] that one listener group uses.
@@ -73,57 +77,42 @@ pub(crate) struct RemoteGroup {
     strategy: ShareStrategy,
 }
 
-impl Audience {
-    pub(crate) const fn includes_sessions(&self) -> bool {
-        !matches!(self, Self::Share(_))
-    }
-
-    pub(crate) fn includes_share(&self, filter: &Bytes) -> bool {
-        match self {
-            Self::With(filters) => filters.contains(filter),
-            Self::Without(filters) => !filters.contains(filter),
-            Self::Share(only) => only == filter,
-        }
-    }
-
-    /// Returns the shared subscriptions that get the message from no other shard.
-    pub(crate) fn assigned_shares(&self) -> impl Iterator<Item = &Bytes> {
-        let (several, only) = match self {
-            Self::With(filters) => (Some(filters), None),
-            Self::Without(_) => (None, None),
-            Self::Share(only) => (None, Some(only)),
-        };
-        several.into_iter().flatten().chain(only)
-    }
-
-    pub(crate) fn has_assigned_shares(&self) -> bool {
-        self.assigned_shares().next().is_some()
-    }
-
-    /// Returns the approximate size of the filters in bytes.
-    fn cost(&self) -> usize {
-        let cost = |filter: &Bytes| size_of::<Bytes>() + filter.len();
-        match self {
-            Self::With(filters) | Self::Without(filters) => filters.iter().map(cost).sum(),
-            Self::Share(only) => cost(only),
-        }
-    }
-}
-
 impl Peers {
-    pub(crate) fn new(own: usize, shards: usize) -> Self {
+    /// Creates the view of shard `own`, whose store has a capacity of `store_bytes`.
+    pub(crate) fn new(
+        own: usize,
+        shards: usize,
+        journal: &Arc<dyn Journal>,
+        store_bytes: u64,
+    ) -> Self {
+        // The messages for other shards leave at least half of the store to this one.
+        let link = |shard| Link::new(shard, journal, store_bytes / (2 * shards as u64));
         let peers = Self {
             own,
-            links: (0..shards).map(|_| Link::default()).collect(),
+            links: (0..shards).map(link).collect(),
             unknown: AtomicU64::new(0),
+            created_at: Instant::now(),
+            complete_until: AtomicU64::new(0),
             filters: Mutex::default(),
             clock: AtomicU64::new(0),
             stop: OnceLock::new(),
             interest: Interest::new(own, shards),
-            delivered: DeliveredExchanges::default(),
+            reads: Rounds::new(1, usize::MAX),
+            comparisons: Rounds::new(shards, own),
         };
-        peers.unknown.store(peers.others_mask(), Ordering::Relaxed);
+        peers.others().for_each(|shard| peers.forget(shard));
         peers
+    }
+
+    /// Queues the messages that the previous owner has stored, and continues its sequence numbers.
+    pub(crate) fn restore(&self, positions: Vec<(Bytes, (u64, u64))>, rows: Vec<(Bytes, Bytes)>) {
+        let link = |key: Bytes| self.links.get(usize::from(*key.get(1)?));
+        for (key, positions) in positions.into_iter().filter(|(key, _)| key.len() == 2) {
+            link(key).inspect(|link| link.restore_positions(positions));
+        }
+        for (key, row) in rows {
+            link(key).and_then(|link| link.restore(&row));
+        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -156,18 +145,13 @@ impl Peers {
     pub(crate) fn apply(&self, shard: usize, changes: &[FilterChange], replaces_all: bool) {
         let mut groups = HashMap::<Arc<str>, Vec<_>>::new();
         if replaces_all {
-            groups.extend(
-                self.filters
-                    .lock()
-                    .keys()
-                    .map(|group| (Arc::clone(group), Vec::new())),
-            );
+            let known = self.filters.lock();
+            groups.extend(known.keys().map(|group| (Arc::clone(group), Vec::new())));
         }
-        for FilterChange(group, filter, load) in changes {
-            groups
-                .entry(Arc::clone(group))
-                .or_default()
-                .push((filter, *load));
+        for ((group, filter, is_durable), load) in changes {
+            let slot = shard + usize::from(*is_durable) * MAX_SHARDS;
+            let group = groups.entry(Arc::clone(group)).or_default();
+            group.push((slot, filter, *load));
         }
         for (group, changes) in groups {
             let table = self.filters(&group);
@@ -175,16 +159,37 @@ impl Peers {
             if replaces_all {
                 table.clear(shard);
             }
-            for (filter, load) in changes {
-                table.set(shard, filter, load);
+            for (slot, filter, load) in changes {
+                table.set(slot, filter, load);
             }
         }
         self.unknown.fetch_and(!(1 << shard), Ordering::Release);
     }
 
-    /// Returns whether the filters of all other shards have arrived.
+    /// Sends every message to `shard`, until all of its filters are applied again.
+    pub(super) fn forget(&self, shard: usize) {
+        let bit = 1 << shard & self.others_mask();
+        self.unknown.fetch_or(bit, Ordering::Release);
+    }
+
+    pub(super) fn set_complete_until(&self, until: Instant) {
+        let nanos = (until - self.created_at).as_nanos() as u64;
+        self.complete_until.store(nanos, Ordering::Release);
+    }
+
+    /// Returns one bit for each shard that may have filters that are missing here. Call this before
+    /// reading the filters, because they are stored before they count as known.
+    fn uncertain(&self) -> u64 {
+        let until = self.complete_until.load(Ordering::Acquire);
+        match self.created_at.elapsed().as_nanos() < until.into() {
+            true => self.unknown.load(Ordering::Acquire),
+            false => self.others_mask(),
+        }
+    }
+
+    /// Returns whether the filters of all other shards are known.
     pub(crate) fn knows_all(&self) -> bool {
-        self.unknown.load(Ordering::Acquire) == 0
+        self.uncertain() == 0
     }
 
     pub(crate) fn clock(&self) -> u64 {
@@ -194,18 +199,6 @@ impl Peers {
     /// Makes all later versions of retained messages higher than `version`.
     pub(crate) fn observe(&self, version: u64) {
         self.clock.fetch_max(version, Ordering::Relaxed);
-    }
-
-    /// Returns a version that no other shard uses, from a hybrid logical clock.
-    pub(crate) fn next_version(&self) -> u64 {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-        let micros = since_epoch.unwrap_or_default().as_micros() as u64;
-        let (clock, step) = (&self.clock, MAX_SHARDS as u64);
-        let next = |last: u64| micros.max(last / step + 1) * step + self.own as u64;
-        let update = |last| Some(next(last));
-        let (Ok(last) | Err(last)) =
-            clock.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
-        next(last)
     }
 }
 
@@ -223,13 +216,9 @@ impl RemoteGroup {
         &self.peers
     }
 
-    /// Counts a local subscription, so that the other shards learn of its filter.
-    pub(crate) fn add_local(&self, filter: &[u8]) {
-        self.peers.interest.add(&self.name, filter);
-    }
-
-    pub(crate) fn remove_local(&self, filter: &[u8]) {
-        self.peers.interest.remove(&self.name, filter);
+    /// Counts a new local subscription with a `change` of 1, and one that has ended with -1.
+    pub(crate) fn count_local(&self, filter: &[u8], is_durable: bool, change: isize) {
+        (self.peers.interest).count(&self.name, filter, is_durable, change);
     }
 
     /// Tells the other shards how many messages a shared subscription can take here.
@@ -240,7 +229,9 @@ impl RemoteGroup {
     /// Returns a future that completes when all shards forward the messages for the local `filter`,
     /// or `None` if they already do.
     pub(crate) fn registration(&self, filter: &[u8]) -> Option<impl Future<Output = ()> + use<>> {
-        self.peers.interest.registration(&self.name, filter)
+        let interest = &self.peers.interest;
+        let version = interest.version(&self.name, filter)?;
+        (!interest.versions.is_finished(version)).then(|| interest.versions.wait(version))
     }
 
     pub(crate) fn has_subscribers(&self) -> bool {
@@ -279,8 +270,27 @@ impl RemoteGroup {
         shards_in(self.peers.unknown.load(Ordering::Acquire)).next()
     }
 
-    /// Passes a message to the members of a shared subscription on `shard`. After too many `hops`,
-    /// the result is [`ForwardResult::Unknown`] instead.
+    /// Returns whether a QoS 1 or 2 message on `topic` needs a shard that cannot take it.
+    /// `is_local` returns whether a shared subscription has a queue here.
+    pub(super) fn refuses(&self, topic: &[u8], is_local: impl Fn(&Bytes) -> bool) -> bool {
+        let refuses = |shard: usize| self.peers.link(shard).refuses(true);
+        if !self.peers.others().any(refuses) {
+            return false;
+        }
+        let unknown = self.peers.unknown.load(Ordering::Acquire);
+        let table = self.filters.read();
+        let slots = table.shards_with_sessions(topic);
+        let mut is_refused = shards_in((slots >> MAX_SHARDS) as u64 | unknown).any(refuses)
+            || shards_in(slots as u64).any(|shard| self.peers.link(shard).refuses(false));
+        table.visit_shares(topic, |share| {
+            is_refused |= share.shards.iter().all(|to| refuses(to.0)) && !is_local(&share.filter);
+        });
+        is_refused
+    }
+
+    /// Passes a message to the members of a shared subscription on `shard`. A client's QoS 1 or 2
+    /// message is stored, and the token commits then. For another, the result after too many `hops`
+    /// is [`ForwardResult::Unknown`].
     pub(crate) fn pass_on(
         &self,
         shard: usize,
@@ -288,28 +298,26 @@ impl RemoteGroup {
         message: &Arc<Message>,
         mode: ForwardMode,
         hops: u8,
-    ) -> Arc<Forwarded> {
-        let forwarded = Arc::<Forwarded>::default();
-        let forward = Forward {
+    ) -> (Arc<Forwarded>, JournalToken) {
+        let is_once = mode == ForwardMode::Client && message.publish().qos != QoS::AtMostOnce;
+        let mut header = Header {
             group: Arc::clone(&self.name),
-            message: Arc::clone(message),
-            audience: Audience::Share(filter.clone()),
             mode,
-            origin: None,
-            is_retained: false,
-            is_at_most_once: false,
-            publisher: None,
-            order_key: None,
-            is_exclusive: false,
-            skipped: Vec::new(),
             hops,
-            exchange: None,
+            is_once,
+            ..Header::default()
         };
-        let completion = Completion::Waiter(forwarded.add_part());
-        if hops <= MAX_HOPS {
-            self.peers.link(shard).push(forward, Some(completion));
-        }
-        forwarded
+        header.audience.assigned.insert(filter.clone());
+        let content = Content {
+            message: Arc::clone(message),
+            is_retained: false,
+            publisher: None,
+        };
+        let (link, forwarded) = (self.peers.link(shard), Arc::<Forwarded>::default());
+        let completion = Some(Completion::Waiter(forwarded.add_part()));
+        let commit = (is_once || hops <= MAX_HOPS)
+            .then(|| link.push(Forward::durable(header, content), completion));
+        (forwarded, commit.unwrap_or_default())
     }
 
     /// Forwards a message to the shards that need it. Removes those of the local `groups`, which
@@ -321,13 +329,11 @@ impl RemoteGroup {
         has_local_sessions: bool,
         fan_out: &mut FanOut<'_, M>,
     ) {
-        // This is read first, because a shard becomes known after its filters are in the table.
-        let unknown = self.peers.unknown.load(Ordering::Acquire);
+        let uncertain = self.peers.uncertain();
+        let mut durable = self.peers.unknown.load(Ordering::Acquire);
         let table = self.filters.read();
-        let mut targets = match fan_out.context.forward.is_retained {
-            true => self.peers.others_mask(),
-            false => unknown | table.shards_with_sessions(topic),
-        };
+        let slots = table.shards_with_sessions(topic);
+        durable |= (slots >> MAX_SHARDS) as u64;
         let mut assigned = BTreeMap::new();
         table.visit_shares(topic, |share| {
             let position = groups.binary_search_by_key(&&share.filter, |own| own.filter());
@@ -335,100 +341,82 @@ impl RemoteGroup {
             let (turn, follows_load) = share.turn(self.strategy, topic, fan_out.context.origin);
             let (shard, _) = share.choose(&self.peers, own, turn, follows_load);
             if shard != self.peers.own {
-                targets |= 1 << shard;
+                durable |= 1 << shard;
                 assigned.insert(&share.filter, shard);
             }
         });
         groups.retain(|own| !assigned.contains_key(own.filter()));
-        if targets == 0 {
-            return;
-        }
-        let Some(message) = fan_out.message().cloned() else {
+        let subscribed = uncertain | durable | slots as u64;
+        let targets = match fan_out.context.forward.is_retained {
+            true => self.peers.others_mask(),
+            false => subscribed,
+        };
+        let Some(message) = (targets != 0).then(|| fan_out.message().cloned()).flatten() else {
             return;
         };
-        if let Some(exchange) = fan_out.context.forward.exchange {
-            exchange.add_shards(&self.peers, targets);
-        }
+        let (context, qos) = (&fan_out.context, message.publish().qos);
+        let (options, tracker) = (&context.forward, context.tracker);
+        let mode = match tracker {
+            Some(tracker) => ForwardMode::Routed {
+                confirm: tracker.confirm,
+                backpressure: tracker.backpressure,
+            },
+            None if context.receivers.is_some() => ForwardMode::Request,
+            None => ForwardMode::Client,
+        };
         for shard in shards_in(targets) {
             let filters = |is_here: bool| {
-                let filters = assigned
-                    .iter()
-                    .filter(move |to| (*to.1 == shard) == is_here);
+                let filters = assigned.iter();
+                let filters = filters.filter(move |to| (*to.1 == shard) == is_here);
                 filters.map(|(filter, _)| Bytes::clone(filter))
             };
-            let audience = match unknown & (1 << shard) {
-                0 => Audience::With(filters(true).collect()),
-                _ => {
-                    let own = groups.iter().map(|own| own.filter().clone());
-                    Audience::Without(filters(false).chain(own).collect())
-                }
+            let has = |mask: u64| mask & (1 << shard) != 0;
+            let own = groups.iter().map(|own| own.filter().clone());
+            let header = Header {
+                group: Arc::clone(&self.name),
+                audience: Audience {
+                    has_sessions: true,
+                    assigned: filters(true).collect(),
+                    all_except: has(uncertain).then(|| filters(false).chain(own).collect()),
+                },
+                mode,
+                origin: context.origin,
+                is_exclusive: targets.is_power_of_two() && groups.is_empty() && !has_local_sessions,
+                skipped: tracker.map_or_else(Vec::new, |tracker| tracker.skipped_on(shard)),
+                hops: 0,
+                is_once: mode == ForwardMode::Client && qos == QoS::ExactlyOnce && has(subscribed),
             };
             let forward = Forward {
-                is_exclusive: targets.is_power_of_two() && groups.is_empty() && !has_local_sessions,
-                ..self.describe(shard, &message, audience, &fan_out.context)
+                header,
+                content: Content {
+                    message: Arc::clone(&message),
+                    is_retained: options.is_retained,
+                    publisher: options.publisher.cloned(),
+                },
+                has_subscribers: has(subscribed),
+                is_durable: has(durable) && qos != QoS::AtMostOnce && !options.is_at_most_once,
+                is_at_most_once: options.is_at_most_once,
+                is_will: options.is_will,
+                order_key: options.order_key.filter(|_| !options.is_retained),
             };
-            let link = self.peers.link(shard);
-            let is_up = link.is_up();
-            if !is_up && !forward.is_reliable() {
+            let (link, header) = (self.peers.link(shard), &forward.header);
+            if !(link.is_up() || forward.is_reliable()) || header.skipped.contains(&WHOLE_SHARD) {
                 continue;
             }
-            let completion = match fan_out.context.tracker {
-                Some(tracker) => {
-                    let is_shared = forward.audience.has_assigned_shares();
-                    Some(Completion::Ticket(tracker.forwarding(is_shared)))
-                }
-                // A QoS 0 publisher waits for a shard without an owner only to avoid a loss.
-                None if !is_up
-                    && message.publish().qos == QoS::AtMostOnce
-                    && !link.is_congested() =>
-                {
-                    None
-                }
+            let is_shared = !header.audience.assigned.is_empty();
+            let completion = match tracker {
+                Some(tracker) => Completion::Ticket(tracker.forwarding(is_shared)),
                 None => {
-                    let forwarded = fan_out.result.forwarded.get_or_insert_default();
-                    Some(Completion::Waiter(forwarded.add_part()))
+                    Completion::Waiter(fan_out.result.forwarded.get_or_insert_default().add_part())
                 }
             };
-            link.push(forward, completion);
+            link.push(forward, Some(completion));
         }
     }
+}
 
-    fn describe(
-        &self,
-        shard: usize,
-        message: &Arc<Message>,
-        audience: Audience,
-        context: &PublishContext<'_>,
-    ) -> Forward {
-        Forward {
-            group: Arc::clone(&self.name),
-            message: Arc::clone(message),
-            audience,
-            mode: match context.tracker {
-                Some(tracker) => ForwardMode::Routed {
-                    confirm: tracker.confirm,
-                    backpressure: tracker.backpressure,
-                },
-                None if context.receivers.is_some() => ForwardMode::Request,
-                None => ForwardMode::Client,
-            },
-            origin: context.origin,
-            is_retained: context.forward.is_retained,
-            is_at_most_once: context.forward.is_at_most_once,
-            publisher: context.forward.publisher.cloned(),
-            order_key: context
-                .forward
-                .order_key
-                .filter(|_| !context.forward.is_retained),
-            is_exclusive: false,
-            skipped: context
-                .tracker
-                .map(|tracker| tracker.skipped_on(shard))
-                .unwrap_or_default(),
-            hops: 0,
-            exchange: context.forward.exchange.cloned(),
-        }
-    }
+pub(super) fn unix_micros() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
 /// Returns the numbers of the bits that are set.
@@ -438,20 +426,4 @@ fn shards_in(mut mask: u64) -> impl Iterator<Item = usize> {
         mask &= mask - 1;
         Some(shard)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_follow_a_clock_that_is_ahead() {
-        let (ours, theirs) = (Peers::new(0, MAX_SHARDS), Peers::new(63, MAX_SHARDS));
-        theirs.observe(u64::MAX / 2);
-        let first = theirs.next_version();
-        ours.observe(first);
-        let (second, concurrent) = (ours.next_version(), theirs.next_version());
-        assert!(first < second && first < concurrent && second != concurrent);
-        assert!(theirs.others().eq(0..63));
-    }
 }

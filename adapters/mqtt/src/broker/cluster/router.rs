@@ -1,12 +1,15 @@
 //! The part of a listener group's router that concerns the other shards.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Audience, Exchange, RemoteGroup};
+use super::{Audience, RemoteGroup};
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{FanOut, Message, Router, ShareGroup, StoredQueues, Trie};
+use crate::codec::TopicName;
 
 /// The subscribers that a publish can reach.
 #[derive(Debug, Clone, Copy, Default)]
@@ -16,12 +19,8 @@ pub(crate) enum Scope<'a> {
     All,
     /// Those on this shard.
     Local,
-    /// Those on all shards, except the unshared subscriptions here, which have an earlier attempt.
-    Retry,
     /// Those on this shard that another shard has selected.
     Forwarded(&'a Audience),
-    /// Like `Forwarded`, except the unshared subscriptions, which have an earlier attempt.
-    ForwardedRetry(&'a Audience),
 }
 
 /// How one publish reaches the other shards.
@@ -30,14 +29,13 @@ pub(crate) struct ForwardOptions<'a> {
     pub(crate) scope: Scope<'a>,
     /// Whether the message was retained here, so that the other shards must retain it too.
     pub(crate) is_retained: bool,
-    /// See [`Forward::is_at_most_once`](super::Forward::is_at_most_once).
+    /// See [`Forward::is_at_most_once`](super::remote::Forward::is_at_most_once).
     pub(crate) is_at_most_once: bool,
     /// The client that published a retained message.
     pub(crate) publisher: Option<&'a ClientLogin>,
-    /// See [`Forward::order_key`](super::Forward::order_key).
+    /// See [`Forward::order_key`](super::remote::Forward::order_key).
     pub(crate) order_key: Option<u64>,
-    /// Set for a client's QoS 2 message in a cluster with several shards.
-    pub(crate) exchange: Option<&'a Arc<Exchange>>,
+    pub(crate) is_will: bool,
 }
 
 impl Router {
@@ -53,11 +51,43 @@ impl Router {
         self.remote.as_ref()
     }
 
-    /// Stops counting a local subscription towards the filters that the other shards know.
-    pub(crate) fn withdraw(&self, filter: &[u8]) {
+    /// Returns the highest version of a retained message that this shard has seen.
+    pub(crate) fn clock(&self) -> u64 {
+        self.remote().map_or(0, |remote| remote.peers().clock())
+    }
+
+    /// Tells the other shards that a subscription has been added (1) or removed (-1).
+    pub(crate) fn count(&self, filter: &[u8], is_durable: bool, change: isize) {
         if let Some(remote) = &self.remote {
-            remote.remove_local(filter);
+            remote.count_local(filter, is_durable, change);
         }
+    }
+
+    /// Returns whether a QoS 1 or 2 message on `topic` needs a shard that cannot take it.
+    pub(crate) fn is_refused_by_shard(&self, topic: &TopicName) -> bool {
+        let is_local = |filter: &Bytes| {
+            let mut is_found = false;
+            self.shares.trie().visit(topic.as_bytes(), |groups| {
+                is_found |= groups.iter().any(|(_, group)| group.filter() == filter);
+            });
+            is_found
+        };
+        (self.remote()).is_some_and(|remote| remote.refuses(topic.as_bytes(), is_local))
+    }
+
+    /// Waits until this shard has all retained messages that the others have now. Returns the
+    /// topics whose version then differs from that in `versions`. This method is cancel safe.
+    pub(crate) async fn changed_topics(
+        &self,
+        versions: &HashMap<TopicName, u64>,
+    ) -> Vec<TopicName> {
+        if let Some(remote) = &self.remote {
+            let rounds = &remote.peers().comparisons;
+            rounds.wait(rounds.request()).await;
+        }
+        let changed = versions.iter();
+        let changed = changed.filter(|(topic, version)| self.retained.version(topic) != **version);
+        changed.map(|(topic, _)| topic.clone()).collect()
     }
 
     /// See [`RemoteGroup::may_have_members`].
@@ -109,13 +139,11 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         groups.sort_unstable_by_key(|group| group.filter());
         let scope = self.context.forward.scope;
         match scope {
-            Scope::All | Scope::Retry => {
-                remote.forward(topic, &mut groups, has_local_sessions, self)
-            }
+            Scope::All => remote.forward(topic, &mut groups, has_local_sessions, self),
             Scope::Local => {}
-            Scope::Forwarded(audience) | Scope::ForwardedRetry(audience) => {
+            Scope::Forwarded(audience) => {
                 groups.retain(|group| audience.includes_share(group.filter()));
-                let missed = audience.assigned_shares().filter(|filter| {
+                let missed = audience.assigned.iter().filter(|filter| {
                     let position = groups.binary_search_by_key(filter, |group| group.filter());
                     position.is_err()
                 });
@@ -127,8 +155,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             .for_each(|group| self.deliver_shared(group));
         match scope {
             Scope::All | Scope::Local => true,
-            Scope::Retry | Scope::ForwardedRetry(_) => false,
-            Scope::Forwarded(audience) => audience.includes_sessions(),
+            Scope::Forwarded(audience) => audience.has_sessions,
         }
     }
 }

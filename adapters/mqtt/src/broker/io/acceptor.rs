@@ -39,7 +39,7 @@ pub(super) enum Acceptor {
 
 /// A new connection.
 #[derive(Debug)]
-pub(super) enum Accepted {
+pub(crate) enum Accepted {
     Client(Stream, ClientAddr),
     /// A channel from a front end to this shard.
     #[cfg(feature = "cluster")]

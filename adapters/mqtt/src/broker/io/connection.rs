@@ -112,6 +112,9 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// SUBACKs that wait for other shards of a cluster, in sending order.
     #[cfg(feature = "cluster")]
     unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
+    /// The cluster's clock for retained messages when the client last sent something.
+    #[cfg(feature = "cluster")]
+    heard_at: u64,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
     reauth: Option<Box<reauth::PendingChallenge>>,
@@ -194,6 +197,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             handler,
             outgoing,
             acks: UnackedPublishes::new(&session, &server.metrics),
+            #[cfg(feature = "cluster")]
+            heard_at: server.router.clock(),
             server,
             stream,
             read,
@@ -386,8 +391,19 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                         ReasonCode::MalformedPacket,
                     ));
                 }
-                Poll::Ready(Ok(0) | Err(_)) => return Err(CloseReason::LOST),
-                Poll::Ready(Ok(_)) => self.client_handle.activity.touch(self.now),
+                // A front end reports the loss of its client as the end of the stream. After an
+                // error, the client may long have reconnected through another gateway.
+                #[cfg(feature = "cluster")]
+                Poll::Ready(Err(_)) => {
+                    self.client_handle.silent_at.get_or_init(|| self.heard_at);
+                    return Err(CloseReason::LOST);
+                }
+                Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
+                Poll::Ready(_) => return Err(CloseReason::LOST),
+            }
+            #[cfg(feature = "cluster")]
+            {
+                self.heard_at = self.server.router.clock();
             }
         }
         self.has_buffered_input = true;

@@ -30,6 +30,8 @@ pub(crate) trait PublishHandlerFactory: Send + Sync + 'static {
 
     fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> Self::PublishHandler;
 
+    fn has_event_routes(&self) -> bool;
+
     /// Passes an event to the routes that ask for it, without waiting for them.
     fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent);
 

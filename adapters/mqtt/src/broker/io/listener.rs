@@ -223,7 +223,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
 }
 
 /// Starts the task of a new connection.
-fn spawn<I: PublishHandlerFactory>(
+pub(crate) fn spawn<I: PublishHandlerFactory>(
     connections: &mut JoinSet<()>,
     server: Arc<ServerContext<I>>,
     accepted: Accepted,

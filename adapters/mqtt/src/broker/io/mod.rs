@@ -38,6 +38,6 @@ pub(crate) use reauthorize::{reauthorize_retained, reauthorize_sessions};
 pub(super) use rejection::ConnectRejection;
 pub(crate) use restore::restore;
 #[cfg(feature = "cluster")]
-pub(super) use stream::Stream;
+pub(crate) use stream::Stream;
 pub(crate) use tenant::{PublishFinisher, TenantShare};
 pub(crate) use write::WriteBuffer;

@@ -43,8 +43,16 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         shared_queues,
         mut retained,
         #[cfg(feature = "cluster")]
-        exchanges,
+        links,
+        #[cfg(feature = "cluster")]
+        forwards,
     } = loaded;
+    #[cfg(feature = "cluster")]
+    if let Some(remote) = servers.first().and_then(|server| server.router.remote()) {
+        let versions = retained.values().flatten().map(|(it, _)| it.version());
+        remote.peers().observe(versions.max().unwrap_or_default());
+        remote.peers().restore(links, forwards);
+    }
     if let Some(server) = servers.first() {
         let foreign = sessions.extract_if(.., |session| !server.role.owns(&session.row.client_id));
         for session in foreign.chain(brokers) {
@@ -120,10 +128,6 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    #[cfg(feature = "cluster")]
-    if let Some(remote) = servers.first().and_then(|server| server.router.remote()) {
-        remote.peers().delivered.restore(exchanges);
-    }
     shared_queues
 }
 
@@ -177,9 +181,8 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         let journal = self.sessions.journal();
         let row = &stored.row;
         let expiry_secs = self.session_expiry(row.expiry_secs, identity.principal());
-        // A session that ended with its connection is restored only to publish its will.
-        let has_due_will = row.expiry_secs == 0 && stored.will.is_some();
-        if expiry_secs == 0 && !has_due_will {
+        // A session that ended with its connection is restored only for its will and its event.
+        if expiry_secs == 0 && row.expiry_secs > 0 {
             // The configuration no longer allows this session to persist.
             stored.delete(&**journal);
             return None;
@@ -215,6 +218,11 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         session.outbound().restore(stored.copies, row.sent, window);
         session.inbound_qos2().restore(&stored.received);
         let owner = ConnectionHandle::new(Arc::new(session), &info);
+        #[cfg(feature = "cluster")]
+        owner.silent_at.get_or_init(|| self.router.clock());
+        if row.left_at.is_none() && self.sessions.stores_all_wills {
+            self.sessions.interrupted.lock().push(Arc::clone(&owner));
+        }
         revoked.subscriptions += self.restore_filters(&owner, stored.filters);
         let policy = DisconnectPolicy {
             expiry_secs,

@@ -68,6 +68,10 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !server.mqtt().routes_only;
     let (retained, login) = (server.router.retained(), owner.login());
+    #[cfg(feature = "cluster")]
+    if retains && !retained.place_will(&message, &login, owner.silent_at.get().copied()) {
+        return count_result(PublishResult::NoSubscriber);
+    }
     if retains
         && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, Some(&login), now)
     {
@@ -85,6 +89,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
             #[cfg(feature = "cluster")]
             forward: ForwardOptions {
                 is_retained: retains,
+                is_will: true,
                 publisher: retains.then_some(&login),
                 ..ForwardOptions::default()
             },

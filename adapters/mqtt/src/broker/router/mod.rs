@@ -71,6 +71,13 @@ pub(crate) struct Subscription {
     pub(crate) filtered: bool,
 }
 
+impl Subscription {
+    /// Returns whether its copies of QoS 1 and 2 messages are persisted.
+    fn is_durable(&self) -> bool {
+        self.options.max_qos != QoS::AtMostOnce && self.session.persister().is_durable()
+    }
+}
+
 /// Subscriptions and retained messages of one listener group.
 #[derive(Debug)]
 pub(crate) struct Router {
@@ -140,9 +147,7 @@ pub(crate) struct FanOutResult {
     pub(crate) dropped: usize,
     /// Some queue is filling up.
     pub(crate) congested: bool,
-    /// Number of copies that are being persisted.
-    pub(crate) durable: usize,
-    /// Commits when all those copies are persisted.
+    /// Commits when all copies are persisted.
     pub(crate) commit: JournalToken,
     /// The result on other shards, unless a tracker reports it.
     #[cfg(feature = "cluster")]
@@ -218,8 +223,8 @@ impl Router {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
             #[cfg(feature = "cluster")]
-            if let (Some(remote), Ok(true)) = (&self.remote, joined) {
-                remote.add_local(filter.as_bytes());
+            if joined == Ok(true) {
+                self.count(filter.as_bytes(), true, 1);
             }
             self.waiting_sinks.notify();
             return joined;
@@ -228,14 +233,19 @@ impl Router {
         let mut trie = Trie::clone(&self.trie.load());
         let full = trie.len() + self.shares.len() >= max_total;
         let number = subscription.session.number();
+        #[cfg(feature = "cluster")]
+        let is_durable = subscription.is_durable();
         let old = trie.insert(filter.as_bytes(), number, subscription);
         if full && old.is_none() {
             return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
         #[cfg(feature = "cluster")]
-        if let (Some(remote), None) = (&self.remote, &old) {
-            remote.add_local(filter.as_bytes());
+        {
+            self.count(filter.as_bytes(), is_durable, 1);
+            if let Some(old) = &old {
+                self.count(filter.as_bytes(), old.is_durable(), -1);
+            }
         }
         self.waiting_sinks.notify();
         Ok(old.is_none())
@@ -253,9 +263,9 @@ impl Router {
         for filter in filters {
             if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
-            } else if trie.remove(filter, session.number()).is_some() {
+            } else if let Some(_removed) = trie.remove(filter, session.number()) {
                 #[cfg(feature = "cluster")]
-                self.withdraw(filter);
+                self.count(filter, _removed.is_durable(), -1);
             }
         }
         self.trie.store(Arc::new(trie));
@@ -266,7 +276,7 @@ impl Router {
             let keeps_queue = false;
             if self.shares.leave(filter, session, keeps_queue) {
                 #[cfg(feature = "cluster")]
-                self.withdraw(filter);
+                self.count(filter, true, -1);
             }
         }
         self.waiting_sinks.notify();
@@ -286,10 +296,8 @@ impl Router {
     pub(crate) fn would_persist(&self, name: &TopicName) -> bool {
         let (topic, mut would_persist) = (name.as_bytes(), false);
         let mut check = |subscription: &Subscription| {
-            let session = &subscription.session;
-            would_persist |= subscription.options.max_qos != QoS::AtMostOnce
-                && session.persister().is_durable()
-                && session.may_deliver(subscription.filtered, name);
+            let (session, filtered) = (&subscription.session, subscription.filtered);
+            would_persist |= subscription.is_durable() && session.may_deliver(filtered, name);
         };
         let trie = self.trie.load();
         trie.visit(topic, |table| {
@@ -438,19 +446,15 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         let Some(message) = self.message().cloned() else {
             return;
         };
-        let needs_ack = message.publish().qos != QoS::AtMostOnce;
-        let durable = usize::from(needs_ack && group.is_durable());
         let (dispatch, commit) = group.dispatch(&message, &self.context);
         self.result.commit = self.result.commit.max(commit);
         match dispatch {
             Dispatch::Assigned(number) => {
                 self.result.matched += 1;
-                self.result.durable += durable;
                 self.record_receiver(number);
             }
             Dispatch::Queued => {
                 self.result.matched += 1;
-                self.result.durable += durable;
                 // Make the publisher yield so that the members' drivers can run.
                 self.result.congested = true;
             }
@@ -516,8 +520,6 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             self.result.congested = true;
             return;
         }
-        let durable = qos != QoS::AtMostOnce && session.persister().is_durable();
-        self.result.durable += usize::from(durable);
         if enqueued == EnqueueResult::Congested {
             self.result.congested = true;
             // A paused client could not acknowledge its own copies.

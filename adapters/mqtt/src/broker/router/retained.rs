@@ -17,7 +17,7 @@ use crate::broker::auth::ClientLogin;
 #[cfg(feature = "cluster")]
 use crate::broker::cluster::{Peers, RetainedVersions};
 use crate::broker::quota::Quota;
-use crate::broker::session::{Journal, JournalToken, RetainedChange};
+use crate::broker::session::{Journal, JournalToken, RetainedChange, StoreHealth};
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
 
@@ -31,7 +31,7 @@ const MAX_DELETIONS: usize = 4096;
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
 pub(crate) struct RetainedMessages {
-    index: Mutex<Index>,
+    pub(in crate::broker) index: Mutex<Index>,
     quota: Arc<RetainedQuota>,
     metrics: Arc<ListenerMetrics>,
     /// Name of the listener group in the journal.
@@ -40,10 +40,11 @@ pub(crate) struct RetainedMessages {
 }
 
 #[derive(Debug, Default)]
-struct Index {
-    messages: BTreeMap<TopicName, RetainedEntry>,
+pub(in crate::broker) struct Index {
+    /// In a cluster, this includes the tombstones, which have no payload.
+    pub(in crate::broker) messages: BTreeMap<TopicName, RetainedEntry>,
     /// The topics in `messages` that subscribers do not receive.
-    withheld: BTreeSet<TopicName>,
+    pub(in crate::broker) withheld: BTreeSet<TopicName>,
     /// Whether the store has messages that exceeded the quota on restore and are missing here.
     has_unloaded: bool,
     /// Messages with an expiry, earliest first.
@@ -52,18 +53,23 @@ struct Index {
     deletions: VecDeque<u64>,
     /// Set if other shards of a cluster have the same messages.
     #[cfg(feature = "cluster")]
-    versions: Option<RetainedVersions>,
+    pub(in crate::broker) versions: Option<RetainedVersions>,
     hasher: RandomState,
 }
 
 #[derive(Debug, Clone)]
-struct RetainedEntry {
-    message: Arc<Message>,
+pub(in crate::broker) struct RetainedEntry {
+    pub(in crate::broker) message: Arc<Message>,
     /// `None` unless a client published the message.
-    publisher: Option<ClientLogin>,
+    pub(in crate::broker) publisher: Option<ClientLogin>,
 }
 
 impl RetainedEntry {
+    /// Returns the entry unless it is a tombstone.
+    fn live(&self) -> Option<&Self> {
+        (!self.message.publish().payload.is_empty()).then_some(self)
+    }
+
     /// Returns the size that counts against the quota. The claims of a token can be large.
     fn cost(&self) -> usize {
         let publishers = self.publisher.iter();
@@ -84,6 +90,8 @@ pub(crate) struct Cursor {
     prefix: TopicName,
     /// The last topic examined.
     after: Option<TopicName>,
+    /// Whether a cluster's recent deletions are included, as messages without a payload.
+    pub(crate) has_tombstones: bool,
 }
 
 /// The reason why a [`RetainedMessages::walk`] stopped.
@@ -95,6 +103,31 @@ pub(crate) enum WalkStatus {
     Full,
     /// No matching messages are left.
     End,
+}
+
+impl Index {
+    /// Returns whether other shards of a cluster have the same messages.
+    const fn is_shared(&self) -> bool {
+        #[cfg(feature = "cluster")]
+        if self.versions.is_some() {
+            return true;
+        }
+        false
+    }
+
+    /// Returns the entry that remains of a deletion, or of a message that is removed.
+    fn tombstone(&self, _message: &Message) -> Option<RetainedEntry> {
+        #[cfg(feature = "cluster")]
+        let message = self
+            .is_shared()
+            .then(|| RetainedVersions::tombstone(_message));
+        #[cfg(not(feature = "cluster"))]
+        let message = None.filter(|_| self.is_shared());
+        message.map(|message| RetainedEntry {
+            message,
+            publisher: None,
+        })
+    }
 }
 
 impl RetainedMessages {
@@ -151,14 +184,7 @@ impl RetainedMessages {
             message: Arc::clone(message),
             publisher,
         };
-        #[cfg(feature = "cluster")]
-        let is_replica = index
-            .versions
-            .as_ref()
-            .inspect(|versions| versions.observe(message))
-            .is_some();
-        #[cfg(not(feature = "cluster"))]
-        let is_replica = false;
+        let is_replica = index.is_shared();
         let restored = self.replace(&mut index, message.topic(), Some(entry), is_replica);
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
@@ -186,25 +212,32 @@ impl RetainedMessages {
         publisher: Option<&ClientLogin>,
         now: Instant,
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        self.change(message, publisher, false, now)
+    }
+
+    pub(in crate::broker) fn change(
+        &self,
+        message: &Arc<Message>,
+        publisher: Option<&ClientLogin>,
+        is_replica: bool,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
-        // Only the publisher's shard applies the quota, or the shards could keep different messages.
-        let is_replica = message.version() != 0;
         #[cfg(feature = "cluster")]
         if let Some(versions) = &index.versions {
-            if !is_replica {
-                versions.assign(message);
-            }
-            let stored = index.messages.get(message.topic());
-            if versions.is_outdated(message, stored.map(|entry| &*entry.message)) {
+            let current = index.messages.get(message.topic());
+            if !versions.admits(message, current.map(|entry| &*entry.message)) {
                 return Ok(JournalToken::COMMITTED);
             }
         }
-        let new = (!message.publish().payload.is_empty()).then_some(message);
-        let entry = new.map(|message| RetainedEntry {
-            message: Arc::clone(message),
-            publisher: publisher.cloned(),
-        });
+        let entry = match message.publish().payload.is_empty() {
+            true => index.tombstone(message),
+            false => Some(RetainedEntry {
+                message: Arc::clone(message),
+                publisher: publisher.cloned(),
+            }),
+        };
         let replaces = loop {
             match self.replace(&mut index, message.topic(), entry.clone(), is_replica) {
                 Ok(replaces) => break replaces,
@@ -214,16 +247,8 @@ impl RetainedMessages {
                 }
             }
         };
-        #[cfg(feature = "cluster")]
-        if let Some(versions) = &mut index.versions {
-            versions.record(message);
-        }
-        Ok(self.persist(
-            message.topic(),
-            new,
-            publisher,
-            replaces || index.has_unloaded,
-        ))
+        let replaces = replaces || index.has_unloaded;
+        Ok(self.persist(message.topic(), entry.as_ref(), replaces))
     }
 
     /// Records that a client deleted a message, and that a route forwards the deletion.
@@ -247,7 +272,7 @@ impl RetainedMessages {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
         let hash = index.hasher.hash_one(topic.as_bytes());
-        match index.messages.get(topic) {
+        match index.messages.get(topic).and_then(RetainedEntry::live) {
             Some(entry) => !index.withheld.contains(topic) && is_current(&entry.message),
             None => index.deletions.contains(&hash),
         }
@@ -258,18 +283,20 @@ impl RetainedMessages {
     fn persist(
         &self,
         topic: &TopicName,
-        new: Option<&Arc<Message>>,
-        publisher: Option<&ClientLogin>,
+        new: Option<&RetainedEntry>,
         replaces: bool,
     ) -> JournalToken {
         if topic.as_bytes().starts_with(b"$SYS/") {
             return JournalToken::COMMITTED;
         }
+        // A full store accepts a deletion, but no tombstone.
+        let has_space = || self.journal.health() != StoreHealth::Full;
+        let new = new.filter(|entry| entry.live().is_some() || has_space());
         self.journal.save_retained(&RetainedChange {
             group: &self.group,
             topic,
-            message: new.map(|message| &**message),
-            publisher,
+            message: new.map(|entry| &*entry.message),
+            publisher: new.and_then(|entry| entry.publisher.as_ref()),
             replaces,
         })
     }
@@ -305,7 +332,8 @@ impl RetainedMessages {
                 status = WalkStatus::More;
                 break;
             }
-            if filter.matches(topic) && !index.withheld.contains(topic) {
+            let is_visible = cursor.has_tombstones || entry.live().is_some();
+            if is_visible && filter.matches(topic) && !index.withheld.contains(topic) {
                 if !consume(&entry.message, entry.publisher.as_ref()) {
                     status = WalkStatus::Full;
                     break;
@@ -336,8 +364,10 @@ impl RetainedMessages {
 
     fn remove(&self, index: &mut Index, topic: &TopicName) {
         // A removal cannot fail, and it also removes the `expiries` entry.
-        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None, false);
-        self.persist(topic, None, None, true);
+        let removed = index.messages.get(topic);
+        let tombstone = removed.and_then(|entry| index.tombstone(&entry.message));
+        let _: Result<bool, _> = self.replace(index, topic, tombstone.clone(), false);
+        self.persist(topic, tombstone.as_ref(), true);
     }
 
     /// Updates the index, quota and metrics. Returns whether the topic had a message.
@@ -348,12 +378,9 @@ impl RetainedMessages {
         entry: Option<RetainedEntry>,
         may_exceed_quota: bool,
     ) -> Result<bool, RetainedQuotaExceeded> {
-        let old = index.messages.get(topic).map(RetainedEntry::cost);
-        self.quota.resize(
-            old,
-            entry.as_ref().map(RetainedEntry::cost),
-            may_exceed_quota,
-        )?;
+        let cost = |entry: Option<&RetainedEntry>| Some(entry?.live()?.cost());
+        let (old, new) = (cost(index.messages.get(topic)), cost(entry.as_ref()));
+        self.quota.resize(old, new, may_exceed_quota)?;
         index.withheld.remove(topic);
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
         let old = match entry {
@@ -369,11 +396,23 @@ impl RetainedMessages {
         }
         let metrics = &self.metrics;
         let replaces = old.is_some();
-        if let Some(message) = old {
+        #[cfg(feature = "cluster")]
+        if let Some(versions) = &mut index.versions {
+            for forgotten in versions.record(old.as_ref(), new.as_ref()) {
+                let topic = forgotten.topic();
+                let current = index.messages.get(topic);
+                if current.is_some_and(|entry| Arc::ptr_eq(&entry.message, &forgotten)) {
+                    index.messages.remove(topic);
+                    self.persist(topic, None, true);
+                }
+            }
+        }
+        let is_live = |message: &Arc<Message>| !message.publish().payload.is_empty();
+        if let Some(message) = old.filter(is_live) {
             metrics.retained_messages.sub(1);
             metrics.retained_bytes.sub(message.cost() as u64);
         }
-        if let Some(message) = new {
+        if let Some(message) = new.filter(is_live) {
             metrics.retained_messages.add(1);
             metrics.retained_bytes.add(message.cost() as u64);
         }
@@ -400,6 +439,7 @@ impl Cursor {
         Self {
             prefix: TopicName::parse(literal).unwrap_or_default(),
             after: None,
+            has_tombstones: false,
         }
     }
 }

@@ -99,7 +99,7 @@ impl SharedSubscriptions {
     }
 
     /// Returns a snapshot of the trie.
-    pub(super) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
+    pub(in crate::broker) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
         self.trie.load()
     }
 

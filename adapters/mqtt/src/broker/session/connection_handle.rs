@@ -32,6 +32,10 @@ pub(crate) struct ConnectionHandle {
     pub(crate) in_flight: AtomicUsize,
     /// Whether the connection has ended for another reason than a takeover.
     pub(crate) ended_itself: AtomicBool,
+    /// If the connection was lost with a gateway, the last version of a retained message that is
+    /// known to be earlier.
+    #[cfg(feature = "cluster")]
+    pub(crate) silent_at: OnceLock<u64>,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -81,6 +85,8 @@ impl ConnectionHandle {
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             ended_itself: AtomicBool::new(false),
+            #[cfg(feature = "cluster")]
+            silent_at: OnceLock::new(),
         });
         handle.session.attach(&handle);
         handle

@@ -5,14 +5,8 @@
 //! message, the result is recorded later.
 
 use std::collections::{HashMap, HashSet};
-#[cfg(feature = "cluster")]
-use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 
 use super::{JournalToken, Persister, Reservation};
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::Exchange;
 use crate::codec::{PacketId, ReasonCode};
 
 /// The unreleased QoS 2 packet identifiers of one session.
@@ -26,29 +20,10 @@ pub(crate) struct InboundQos2 {
     persister: Persister,
     /// Memory charged for the identifiers, also while the client is offline.
     reservation: Option<Reservation>,
-    /// In a cluster with several shards, the exchanges of the open identifiers.
-    #[cfg(feature = "cluster")]
-    exchanges: HashMap<PacketId, Arc<Exchange>>,
 }
-
-/// The data that is stored with a packet identifier to recognize a duplicate.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Qos2Identity {
-    pub(crate) exchange: Option<ExchangeId>,
-}
-
-/// Identifies one QoS 2 exchange in a cluster: its start in Unix seconds, and a random number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ExchangeId(pub(crate) u64, pub(crate) u64);
-
-/// An unreleased packet identifier in the store.
-pub(crate) type StoredPacketId = (PacketId, Qos2Identity);
 
 /// Memory charged per identifier.
 const BYTES_PER_ID: usize = 16;
-/// Additional memory charged per [`Exchange`].
-#[cfg(feature = "cluster")]
-const BYTES_PER_EXCHANGE: usize = 112;
 
 /// The state of an incoming QoS 2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,14 +63,8 @@ impl InboundQos2 {
     }
 
     /// Restores identifiers from the store. Their results are unknown.
-    pub(crate) fn restore(&mut self, ids: &[StoredPacketId]) {
-        #[cfg(feature = "cluster")]
-        for (packet_id, identity) in ids {
-            if let Some(id) = identity.exchange {
-                self.exchanges.insert(*packet_id, Exchange::new(id));
-            }
-        }
-        for (packet_id, _) in ids {
+    pub(crate) fn restore(&mut self, ids: &[PacketId]) {
+        for packet_id in ids {
             self.persisted.insert(*packet_id);
             self.open.insert(*packet_id, Qos2State::Unconfirmed);
             self.update_reservation();
@@ -104,10 +73,7 @@ impl InboundQos2 {
 
     fn update_reservation(&mut self) {
         if let Some(reservation) = &mut self.reservation {
-            let bytes = self.open.len() * BYTES_PER_ID;
-            #[cfg(feature = "cluster")]
-            let bytes = bytes + self.exchanges.len() * BYTES_PER_EXCHANGE;
-            reservation.set(bytes);
+            reservation.set(self.open.len() * BYTES_PER_ID);
         }
     }
 
@@ -118,37 +84,12 @@ impl InboundQos2 {
             .is_some_and(Reservation::is_starved)
     }
 
-    /// Returns the exchange of an open identifier. The first call must precede
-    /// [`persist`](Self::persist).
-    #[cfg(feature = "cluster")]
-    pub(crate) fn exchange(&mut self, packet_id: PacketId) -> Arc<Exchange> {
-        let entry = self.exchanges.entry(packet_id);
-        let exchange = Arc::clone(entry.or_insert_with(|| Exchange::new(ExchangeId::random())));
-        self.update_reservation();
-        exchange
-    }
-
-    #[cfg(feature = "cluster")]
-    fn identity(&self, packet_id: PacketId) -> Qos2Identity {
-        Qos2Identity {
-            exchange: self.exchanges.get(&packet_id).map(|exchange| exchange.id),
-        }
-    }
-
     /// Persists the identifier before the message is delivered, so that duplicates are detected
     /// after a crash.
     pub(crate) fn persist(&mut self, packet_id: PacketId) -> JournalToken {
         if self.persister.is_durable() {
             self.persisted.insert(packet_id);
-            #[cfg(feature = "cluster")]
-            let identity = self.identity(packet_id);
-            #[cfg(not(feature = "cluster"))]
-            let identity = Qos2Identity::default();
-            self.last_commit = self.persister.save_packet_id(packet_id, identity);
-            #[cfg(feature = "cluster")]
-            if let Some(exchange) = self.exchanges.get(&packet_id) {
-                exchange.set_commit(self.last_commit);
-            }
+            self.last_commit = self.persister.save_packet_id(packet_id);
         }
         self.last_commit
     }
@@ -172,10 +113,6 @@ impl InboundQos2 {
 
     fn remove(&mut self, packet_id: PacketId) {
         self.open.remove(&packet_id);
-        #[cfg(feature = "cluster")]
-        if let Some(exchange) = self.exchanges.remove(&packet_id) {
-            exchange.close();
-        }
         self.update_reservation();
         if self.persisted.remove(&packet_id) {
             self.last_commit = self.persister.delete_packet_id(packet_id);

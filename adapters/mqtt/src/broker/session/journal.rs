@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
+#[cfg(feature = "cluster")]
+use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
-#[cfg(feature = "cluster")]
-use super::ExchangeId;
 use super::MessageCopy;
-use super::inbound_qos2::Qos2Identity;
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{ContentLocation, Message, Subscription};
 use crate::broker::store::keys::{QueueId, StoredKey};
@@ -65,7 +64,7 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Saves the identifier of a forwarded QoS 2 message. PUBREC waits for the token.
-    fn save_packet_id(&self, _: StoredKey, _: PacketId, _: Qos2Identity) -> JournalToken {
+    fn save_packet_id(&self, _: StoredKey, _: PacketId) -> JournalToken {
         JournalToken::COMMITTED
     }
 
@@ -75,15 +74,17 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         JournalToken::COMMITTED
     }
 
-    /// Saves the ID of a QoS 2 message from another shard. Its result waits for the token.
+    /// Saves the last sequence numbers of the messages to and from another shard.
     #[cfg(feature = "cluster")]
-    fn save_exchange(&self, _: ExchangeId) -> JournalToken {
+    fn save_link(&self, _shard: usize, _: (u64, u64)) -> JournalToken {
         JournalToken::COMMITTED
     }
 
-    /// Deletes the ID of a QoS 2 message from another shard. The deletion may be delayed.
+    /// Saves a message for another shard, or deletes it for `None`. A deletion may be delayed.
     #[cfg(feature = "cluster")]
-    fn delete_exchange(&self, _: ExchangeId) {}
+    fn save_forward(&self, _shard: usize, _sequence: u64, _: Option<Bytes>) -> JournalToken {
+        JournalToken::COMMITTED
+    }
 
     /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.
     ///
@@ -396,12 +397,8 @@ impl Persister {
         self.with_session(|journal, session| journal.delete_subscription(session, filter))
     }
 
-    pub(crate) fn save_packet_id(
-        &self,
-        packet_id: PacketId,
-        identity: Qos2Identity,
-    ) -> JournalToken {
-        self.with_session(|journal, session| journal.save_packet_id(session, packet_id, identity))
+    pub(crate) fn save_packet_id(&self, packet_id: PacketId) -> JournalToken {
+        self.with_session(|journal, session| journal.save_packet_id(session, packet_id))
     }
 
     pub(crate) fn delete_packet_id(&self, packet_id: PacketId) -> JournalToken {

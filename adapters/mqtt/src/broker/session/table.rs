@@ -41,6 +41,8 @@ pub(crate) struct SessionTable {
     pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
     /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
     pub(crate) stores_all_wills: bool,
+    /// The connections that were lost with the previous gateway, until their events are published.
+    pub(crate) interrupted: Mutex<Vec<Arc<ConnectionHandle>>>,
     pub(super) max_per_principal: AtomicUsize,
     pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
@@ -124,6 +126,7 @@ impl SessionTable {
             deadlines: Arc::default(),
             ownerless: Mutex::default(),
             stores_all_wills: false,
+            interrupted: Mutex::default(),
             journal,
             max_per_principal: limits.max_sessions_per_principal.get().into(),
             takeovers_per_minute: limits.takeovers_per_minute.get(),

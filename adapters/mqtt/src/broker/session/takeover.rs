@@ -101,8 +101,13 @@ enum GuardState {
 }
 
 impl SessionGuard {
-    /// Persists the session's expiry and will. CONNACK waits for the token.
-    pub(crate) fn persist(&mut self, on_disconnect: DisconnectPolicy) -> JournalToken {
+    /// Persists the session's expiry and will. CONNACK waits for the token. `has_events` is
+    /// whether a route must learn of the connection's end.
+    pub(crate) fn persist(
+        &mut self,
+        on_disconnect: DisconnectPolicy,
+        has_events: bool,
+    ) -> JournalToken {
         let session = self.client_handle.session();
         let _batch = session.journal().atomic_batch();
         session.set_persistent(on_disconnect.expiry_secs > 0);
@@ -111,12 +116,12 @@ impl SessionGuard {
             .client_handle
             .session_record(on_disconnect.expiry_secs, None);
         let saved = session.persister().save_session(&record);
-        if let Some(will) = &on_disconnect.will
+        if (on_disconnect.will.is_some() || has_events)
             && self.stores_will
             && on_disconnect.expiry_secs == 0
             && !session.persister().is_durable()
         {
-            session.store_will(will, &record);
+            session.store_will(on_disconnect.will.as_deref(), &record);
         }
         self.on_disconnect = on_disconnect;
         self.deleted.max(will).max(saved)

@@ -286,11 +286,14 @@ async fn refused_reconnect_does_not_cancel_the_will() {
         fixture.advance_to(3).await;
         let mut reconnected = fixture.acquire_unconfirmed("ann", false).await.unwrap();
         assert!(reconnected.resumed);
-        let _pending: JournalToken = reconnected.persist(DisconnectPolicy {
-            expiry_secs: 600,
-            will: Some(will(5)),
-            keep_will_stored: false,
-        });
+        let _pending: JournalToken = reconnected.persist(
+            DisconnectPolicy {
+                expiry_secs: 600,
+                will: Some(will(5)),
+                keep_will_stored: false,
+            },
+            false,
+        );
         fixture.advance_to(refused_at).await;
         assert_eq!(*journal.0.lock(), (Some(5), 600));
         drop(reconnected);

@@ -7,8 +7,9 @@
 //! I K packet id u16  incoming QoS 2     B id u64           message shared by several copies
 //! W K                will               R H(group) topic   retained message
 //! M name             store metadata     X key              quarantined row
-//! C K                spare of `S K`     E id u128          QoS 2 message from another shard
+//! C K                spare of `S K`     E shard u8         positions of the link to a shard
 //! C K H(filter)      spare of `F K H(filter)`
+//! A shard u8 seq u64 message for another shard
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -58,12 +59,14 @@ pub enum QueueId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Table {
+    /// Messages for other shards of a cluster.
+    Forward = b'A',
     /// Messages that several copies share.
     Body = b'B',
     /// Spare copies of the session and subscription rows, whose loss would cost intact messages.
     Spare = b'C',
-    /// QoS 2 messages from other shards of a cluster that may be sent again.
-    Exchange = b'E',
+    /// The last sequence numbers to and from the other shards of a cluster.
+    Link = b'E',
     /// Subscriptions.
     Filter = b'F',
     /// Copies queued for shared subscriptions.
@@ -153,10 +156,16 @@ pub fn received(session: StoredKey, packet_id: PacketId) -> Bytes {
     Table::Received.key(&[&session.0, &packet_id.get().to_be_bytes()])
 }
 
-/// Returns the key of a QoS 2 message from another shard.
+/// Returns the key of the sequence numbers to and from another shard.
 #[must_use]
-pub fn exchange(id: [u8; 16]) -> Bytes {
-    Table::Exchange.key(&[&id])
+pub fn link(shard: usize) -> Bytes {
+    Table::Link.key(&[&[shard as u8]])
+}
+
+/// Returns the key of a message for another shard.
+#[must_use]
+pub fn forward(shard: usize, sequence: u64) -> Bytes {
+    Table::Forward.key(&[&[shard as u8], &sequence.to_be_bytes()])
 }
 
 /// Returns the key of a session's will.

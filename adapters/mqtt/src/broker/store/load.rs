@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::store::StoreClock;
@@ -17,17 +17,15 @@ use super::brokers::broker_of;
 use super::keys::{self, QueueId, StoredKey, Table};
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
-    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, ReceivedRow,
-    SessionRow, WillRow, decode_row, encode_row,
+    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
+    decode_row, encode_row,
 };
 use super::writer::{StoreWriter, is_out_of_space};
 use crate::broker::router::{ContentLocation, Message};
-#[cfg(feature = "cluster")]
-use crate::broker::session::ExchangeId;
 use crate::broker::session::{
-    BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy, StoredPacketId,
+    BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy,
 };
-use crate::codec::{Publish, QoS, SubscriptionId};
+use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
@@ -54,9 +52,12 @@ pub(crate) struct LoadedState {
     pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
-    /// QoS 2 messages from other shards that may be sent again.
+    /// The last sequence numbers to and from other shards, by key.
     #[cfg(feature = "cluster")]
-    pub(crate) exchanges: Vec<ExchangeId>,
+    pub(crate) links: Vec<(Bytes, (u64, u64))>,
+    /// The messages for other shards, by key.
+    #[cfg(feature = "cluster")]
+    pub(crate) forwards: Vec<(Bytes, Bytes)>,
 }
 
 /// A retained message, and the client that published it.
@@ -70,7 +71,7 @@ pub(crate) struct StoredSession {
     /// Disconnect time in milliseconds since the Unix epoch.
     pub(crate) left_at: u64,
     pub(crate) filters: Vec<FilterRow>,
-    pub(crate) received: Vec<StoredPacketId>,
+    pub(crate) received: Vec<PacketId>,
     /// Queued copies in order, each with whether PUBREC was received.
     pub(crate) copies: Vec<(BacklogEntry, bool)>,
     /// The originating shared subscription of copies, by sequence number.
@@ -98,7 +99,7 @@ impl StoredSession {
         for filter in &self.filters {
             journal.delete_subscription(self.key, filter.filter.as_bytes());
         }
-        for (packet_id, _) in self.received {
+        for packet_id in self.received {
             journal.delete_packet_id(self.key, packet_id);
         }
         for (entry, pubrec_received) in &self.copies {
@@ -183,7 +184,10 @@ impl LoadedStore {
         }
         let retained = scanner.retained(&clock).await?;
         #[cfg(feature = "cluster")]
-        let exchanges = scanner.table(Table::Exchange).await?;
+        let (links, forwards) = (
+            scanner.table(Table::Link).await?,
+            scanner.table(Table::Forward).await?,
+        );
         if deletes_orphans {
             scanner.write_cleanup().await?;
         }
@@ -206,7 +210,9 @@ impl LoadedStore {
                 shared_queues,
                 retained,
                 #[cfg(feature = "cluster")]
-                exchanges: exchanges.into_iter().map(|(_, id)| id).collect(),
+                links,
+                #[cfg(feature = "cluster")]
+                forwards,
             },
         })
     }
@@ -329,7 +335,7 @@ impl StoreScanner<'_> {
             }
             session.filters.push(row);
         }
-        for (key, row) in self.table::<ReceivedRow>(Table::Received).await? {
+        for (key, _) in self.table::<IgnoredAny>(Table::Received).await? {
             let (Some(owner), Some(packet_id)) = (keys::owner_of(&key), keys::packet_id_of(&key))
             else {
                 self.batch.push(Write::Delete(key));
@@ -337,7 +343,7 @@ impl StoreScanner<'_> {
             };
             // A session that ends with its connection is stored only for its will.
             match (sessions.get_mut(&owner)).filter(|session| session.row.expiry_secs > 0) {
-                Some(session) => session.received.push((packet_id, row.into())),
+                Some(session) => session.received.push(packet_id),
                 None => self.batch.push(Write::Delete(key)),
             }
         }

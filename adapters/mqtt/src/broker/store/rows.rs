@@ -13,7 +13,6 @@ use weida_bridge::StoreError;
 use weida_bridge::store::record;
 use weida_bridge::store::{ClockReading, Uptime};
 
-use crate::broker::session::{ExchangeId, Qos2Identity};
 use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
     TopicName, UserProperties, Utf8Bytes, Version,
@@ -143,33 +142,6 @@ impl FilterRow {
     #[must_use]
     pub fn options(&self) -> Option<SubscribeOptions> {
         SubscribeOptions::from_byte(self.options, Version::V5).ok()
-    }
-}
-
-/// An unreleased incoming QoS 2 identifier. Unlike the other rows, it is not a map.
-///
-/// The number is a digest of the message. Earlier versions wrote it, and it is ignored.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(untagged)]
-pub(super) enum ReceivedRow {
-    Local(Option<u64>),
-    /// In a cluster with several shards.
-    Sharded(Option<u64>, ExchangeId),
-}
-
-impl From<Qos2Identity> for ReceivedRow {
-    fn from(Qos2Identity { exchange }: Qos2Identity) -> Self {
-        exchange.map_or(Self::Local(None), |id| Self::Sharded(None, id))
-    }
-}
-
-impl From<ReceivedRow> for Qos2Identity {
-    fn from(row: ReceivedRow) -> Self {
-        let exchange = match row {
-            ReceivedRow::Local(_) => None,
-            ReceivedRow::Sharded(_, id) => Some(id),
-        };
-        Self { exchange }
     }
 }
 

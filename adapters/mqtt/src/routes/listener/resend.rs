@@ -18,17 +18,19 @@ use super::source::{IngressRoutes, RouteSource};
 use crate::broker::auth::ClientLogin;
 use crate::broker::io::ServerContext;
 use crate::broker::router::{Message, RetainedCursor, Router, WalkStatus};
-use crate::codec::TopicFilter;
+use crate::codec::{TopicFilter, TopicName};
 use crate::routes::headers::{MappedProperties, is_routed, remove_reserved};
 use crate::routes::topic::MQTT;
 
 /// Delay before another attempt at a route that is full or paused.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Delay before a shard of a cluster resends. A value from another shard reaches the route and the
-/// retained messages on different channels, and both have a backlog just after a takeover.
-const SHARD_DELAY: Duration = Duration::from_secs(2);
+/// The longest pause between two corrections of a topic that keeps changing.
+#[cfg(feature = "cluster")]
+const MAX_CORRECTION_DELAY: Duration = Duration::from_secs(60);
 
+/// The versions of the values that a shard of a cluster has resent.
+type Versions = HashMap<TopicName, u64>;
 type Listener = Arc<ServerContext<IngressRoutes>>;
 /// Returns the current configuration of every listener.
 type CurrentListeners = Arc<dyn Fn() -> Vec<Listener> + Send + Sync>;
@@ -89,21 +91,53 @@ struct Resender {
 
 impl Resender {
     async fn run(self, mut requests: ResyncRequests) {
+        let mut resent = Versions::new();
         loop {
-            requests.next().await;
-            if self.router.is_sharded() {
-                sleep(SHARD_DELAY).await;
+            #[cfg(feature = "cluster")]
+            tokio::select! {
+                () = requests.next() => {}
+                () = self.correct(&mut resent), if !resent.is_empty() => continue,
             }
+            #[cfg(not(feature = "cluster"))]
+            requests.next().await;
             let filters = &self.source.config.filters;
             for (index, filter) in filters.iter().enumerate() {
-                self.resend(filter, &filters[..index]).await;
+                let cursor = RetainedCursor::new(filter);
+                self.resend(filter, cursor, &filters[..index], &mut resent)
+                    .await;
             }
         }
     }
 
+    /// Resends the topics whose `resent` value was outdated, until none is.
+    ///
+    /// A change on another shard reaches the route and this shard's retained messages on different
+    /// channels, so an older value may have been resent after it. This method is cancel safe.
+    #[cfg(feature = "cluster")]
+    async fn correct(&self, resent: &mut Versions) {
+        let mut delay = RETRY_DELAY;
+        while !resent.is_empty() {
+            let (changed, mut again) = (self.router.changed_topics(resent).await, Versions::new());
+            sleep(delay).await;
+            for topic in changed {
+                if let Ok(filter) = TopicFilter::parse(topic.as_str()) {
+                    let mut cursor = RetainedCursor::new(&filter);
+                    cursor.has_tombstones = true;
+                    self.resend(&filter, cursor, &[], &mut again).await;
+                }
+            }
+            (*resent, delay) = (again, MAX_CORRECTION_DELAY.min(2 * delay));
+        }
+    }
+
     /// Sends the messages that match `filter` and none of the `earlier` filters, in batches.
-    async fn resend(&self, filter: &TopicFilter, earlier: &[TopicFilter]) {
-        let mut cursor = RetainedCursor::new(filter);
+    async fn resend(
+        &self,
+        filter: &TopicFilter,
+        mut cursor: RetainedCursor,
+        earlier: &[TopicFilter],
+        resent: &mut Versions,
+    ) {
         loop {
             let (start, now, mut sent) = (cursor.clone(), Instant::now(), Vec::new());
             let (retained, listeners) = (self.router.retained(), (self.listeners)());
@@ -117,6 +151,9 @@ impl Resender {
                 let (envelope, filled) = to_envelope(message, publisher, now);
                 if publisher.is_some_and(|login| !self.may_route(&listeners, login, &envelope)) {
                     return true;
+                }
+                if self.router.is_sharded() {
+                    resent.insert(topic.clone(), message.version());
                 }
                 let admitted = self.admit(envelope, filled);
                 admitted.map(|admitted| sent.push(admitted)).is_some()

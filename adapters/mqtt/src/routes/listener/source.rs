@@ -102,6 +102,10 @@ impl PublishHandlerFactory for IngressRoutes {
         }
     }
 
+    fn has_event_routes(&self) -> bool {
+        !self.event_routes.is_empty()
+    }
+
     fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
         events::publish(&self.event_routes, client, event);
     }

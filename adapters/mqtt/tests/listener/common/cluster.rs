@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use weida_bridge::cluster::{ClusterContext, Shard, ShardNetwork, shard_of};
+use weida_bridge::cluster::testing::MemoryLog;
+use weida_bridge::cluster::{ClusterContext, ClusterStorage, Shard, ShardNetwork, shard_of};
 use weida_bridge::{MemoryRouteTable, RouteTable, Store};
 use weida_mqtt::config::Config;
 
@@ -14,6 +15,7 @@ pub(crate) struct TestCluster {
     /// The configuration of the shards and front ends that start from now on.
     pub(crate) config: Config,
     pub(crate) disks: Vec<Disk>,
+    pub(crate) filter_log: Arc<MemoryLog>,
     /// The first front end.
     pub(crate) front: TestServer,
     shards: Vec<Option<TestServer>>,
@@ -32,10 +34,15 @@ impl TestCluster {
 
     /// Starts only the front end.
     pub(crate) async fn without_owners(config: Config, shards: usize) -> Self {
-        let network = ShardNetwork::new(shards);
+        let (network, log) = (ShardNetwork::new(shards), Arc::new(MemoryLog::default()));
+        network.storage.get_or_init(|| ClusterStorage {
+            filter_logs: vec![Arc::<MemoryLog>::clone(&log); shards],
+            store_bytes: 64 << 20,
+        });
         Self {
             front: start_front_end(&config, &network, Arc::new(MemoryRouteTable::new())).await,
             network,
+            filter_log: log,
             config,
             disks: (0..shards).map(|_| Disk::new()).collect(),
             shards: (0..shards).map(|_| None).collect(),

@@ -10,16 +10,17 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::BoxFuture;
 
-use super::wire::{self, PublishFrame};
 use crate::broker::GroupHandle;
-use crate::broker::cluster::{ForwardMode, ForwardOptions, ForwardResult, Forwarded, Peers, Scope};
+use crate::broker::cluster::{
+    ForwardMode, ForwardOptions, ForwardResult, Forwarded, PublishFrame, Scope,
+};
 use crate::broker::io::PauseBudget;
 use crate::broker::router::{
     FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, QueueOutcomes, Settlement,
     SettlementStatus, SinkWaker,
 };
 use crate::broker::session::{
-    BlockedPublish, BlockedPublishSlot, CommitWaiter, ExchangeId, JournalToken, WakeList,
+    BlockedPublish, BlockedPublishSlot, CommitWaiter, JournalToken, WakeList,
 };
 use crate::codec::{Publish, QoS};
 use crate::config::QueueFull;
@@ -49,85 +50,61 @@ struct ReceivedMessage<'a> {
     origin: Option<u64>,
     mode: ForwardMode,
     hops: u8,
-    /// The store commit that covers the retained message and the copies.
+    /// The store commit that covers the copies.
     commit: JournalToken,
-    /// Whether a client's copy is on its way to another shard.
-    is_passed_on: bool,
     /// The result if there is no subscriber.
     floor: ForwardResult,
     now: Instant,
 }
 
-/// Retains a message if necessary and queues its copies. Also returns their store commit, unless
-/// a client's copy is on its way to another shard.
+/// Retains a message if necessary and queues its copies. Also returns their store commit.
 pub(super) fn deliver(
-    peers: &Peers,
     group: &GroupHandle,
-    mut frame: PublishFrame<'_>,
+    frame: PublishFrame<'_>,
     pauses: &Arc<Mutex<PauseBudget>>,
     wakes: &mut WakeList,
-    now: Instant,
-) -> (DeliveryState, Option<JournalToken>) {
-    let commit = JournalToken::COMMITTED;
-    let (publisher, version) = (frame.message.publisher.take(), frame.message.version);
-    let Some(message) = wire::message(frame.message, frame.lifetime, now) else {
-        return (
-            DeliveryState::Done(ForwardResult::Rejected, commit),
-            Some(commit),
-        );
+) -> (DeliveryState, JournalToken) {
+    let (commit, header, now) = (JournalToken::COMMITTED, &*frame.header, Instant::now());
+    let Some(content) = frame.content.into_content(Duration::ZERO, now) else {
+        return (DeliveryState::Done(ForwardResult::Rejected, commit), commit);
     };
+    let (retained, mut floor) = (group.router.retained(), ForwardResult::NoSubscriber);
+    if content.is_retained {
+        if retained.is_outdated_will(&content.message) {
+            return (DeliveryState::Done(floor, commit), commit);
+        }
+        // A route on the publisher's shard may still be forwarding a client's deletion.
+        if header.mode == ForwardMode::Client && content.message.publish().payload.is_empty() {
+            retained.record_forwarded_deletion(content.message.topic());
+        }
+        retained.apply(&content, now);
+        floor = ForwardResult::Delivered;
+    }
     let mut delivery = ReceivedMessage {
         group,
-        message: Arc::new(message),
-        scope: Scope::Forwarded(&frame.audience),
-        origin: frame.origin.map(|number| number | FOREIGN_SESSION),
-        mode: frame.mode,
-        hops: frame.hops,
+        message: content.message,
+        scope: Scope::Forwarded(&header.audience),
+        origin: header.origin.map(|number| number | FOREIGN_SESSION),
+        mode: header.mode,
+        hops: header.hops,
         commit,
-        is_passed_on: false,
-        floor: ForwardResult::NoSubscriber,
+        floor,
         now,
     };
-    if let Some(version) = version {
-        peers.observe(version);
-        delivery.message.set_version(version);
-        let (retained, login) = (
-            group.router.retained(),
-            publisher.and_then(|row| row.login()),
-        );
-        // A route on the publisher's shard may still be forwarding a client's deletion.
-        if frame.mode == ForwardMode::Client && delivery.message.publish().payload.is_empty() {
-            retained.record_forwarded_deletion(delivery.message.topic());
-        }
-        // The quota does not apply to a message that has a version.
-        let commit = retained.set_with_publisher(&delivery.message, login.as_ref(), now);
-        (delivery.commit, delivery.floor) = (commit.unwrap_or_default(), ForwardResult::Delivered);
-    }
-    let progress = match frame.mode {
-        ForwardMode::Client => {
-            let mut exchange = frame.exchange;
-            if let Some(commit) = exchange.and_then(|id| peers.delivered.get(id)) {
-                delivery.scope = Scope::ForwardedRetry(&frame.audience);
-                delivery.commit = delivery.commit.max(commit);
-                (delivery.floor, exchange) = (ForwardResult::Delivered, None);
-            }
-            delivery.for_client(peers, exchange, pauses, wakes)
-        }
+    let progress = match header.mode {
+        ForwardMode::Client => delivery.for_client(pauses, wakes),
         ForwardMode::Routed {
             confirm,
             backpressure,
         } => {
             let waker = Arc::default();
             let mut tracker = FanOutTracker::new(&waker, confirm, backpressure);
-            tracker.skip(frame.skipped);
+            tracker.skip(header.skipped.clone());
             delivery.for_route(tracker, Arc::clone(&waker), wakes)
         }
         ForwardMode::Request => delivery.for_request(),
     };
-    (
-        progress,
-        (!delivery.is_passed_on).then_some(delivery.commit),
-    )
+    (progress, delivery.commit)
 }
 
 impl ReceivedMessage<'_> {
@@ -153,7 +130,10 @@ impl ReceivedMessage<'_> {
             // Read this before the filters, because a shard becomes known after they are stored.
             let unknown = remote.unknown_shard().filter(|_| needs_ack);
             let shard = remote.shard_for(filter, false).or(unknown)?;
-            Some(remote.pass_on(shard, filter, message, self.mode, self.hops + 1))
+            let hops = self.hops.saturating_add(1);
+            let (forwarded, commit) = remote.pass_on(shard, filter, message, self.mode, hops);
+            self.commit = self.commit.max(commit);
+            Some(forwarded)
         });
         let passed_on = passed_on.collect();
         (result, passed_on)
@@ -162,8 +142,6 @@ impl ReceivedMessage<'_> {
     /// Delays the result, and so the publisher, where a local publisher would have to wait.
     fn for_client(
         &mut self,
-        peers: &Peers,
-        exchange: Option<ExchangeId>,
         pauses: &Arc<Mutex<PauseBudget>>,
         wakes: &mut WakeList,
     ) -> DeliveryState {
@@ -176,18 +154,12 @@ impl ReceivedMessage<'_> {
             wakes: Some(wakes),
             ..PublishContext::default()
         });
-        let result = match delivered.matched {
+        let result = match delivered.matched + passed_on.len() {
             0 => self.floor,
             _ => ForwardResult::Delivered,
         };
-        if let Some(id) = exchange {
-            let (is_durable, journal) = (delivered.durable > 0, &*self.group.journal);
-            let commit = peers.delivered.insert(id, is_durable, journal);
-            self.commit = self.commit.max(commit);
-        }
         let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
-        self.is_passed_on = !passed_on.is_empty();
-        if blocked.is_none() && behind.is_empty() && passed_on.is_empty() {
+        if blocked.is_none() && behind.is_empty() {
             return DeliveryState::Done(result, commit);
         }
         let pauses = Arc::clone(pauses);
@@ -206,7 +178,7 @@ impl ReceivedMessage<'_> {
                 }
                 commit = commit.max(blocked.commit());
             }
-            DeliveryState::Done(result.max(combined(passed_on).await), commit)
+            DeliveryState::Done(result, commit)
         }))
     }
 

@@ -1,4 +1,4 @@
-//! Accepts the channels of other shards, and sends them this shard's filters and results.
+//! Accepts the channels of other shards, delivers their messages, and sends the results.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -21,12 +21,12 @@ use weida_bridge::cluster::{Channel, ServiceListener};
 
 use super::MeshState;
 use super::delivery::{self, DeliveryState};
-use super::wire::{self, FrameBuffer, FrameReader, PublishFrame, ReceiverFrame, SenderFrame};
+use super::wire::{self, FrameBuffer, FrameReader, ReceiverFrame, SenderFrame};
 use crate::broker::GroupHandle;
-use crate::broker::cluster::{ForwardMode, ForwardResult};
+use crate::broker::cluster::{ForwardMode, ForwardResult, PublishFrame};
 use crate::broker::io::PauseBudget;
 use crate::broker::router::SinkWaker;
-use crate::broker::session::{CommitWaiter, JournalToken, WakeList};
+use crate::broker::session::{CommitWaiter, JournalToken, StoreHealth, WakeList};
 use crate::broker::store::rows::MessageRow;
 
 /// The time limit for the first frame of a channel.
@@ -35,8 +35,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const FINISH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most messages that are delivered before their subscribers are woken.
 const BATCH_MESSAGES: usize = 128;
-/// The most filters in one frame.
-const BATCH_FILTERS: usize = 256;
 /// The number of undelivered messages that are remembered for the messages that follow them.
 const MAX_FAILURES: usize = 16_384;
 
@@ -46,12 +44,6 @@ struct LinkPosition {
     sequence: u64,
     /// Commits when all messages up to `sequence` are stored.
     commit: JournalToken,
-    /// The messages up to `sequence` that have a copy on its way to another shard. The sender's
-    /// queue bounds their number.
-    unfinished: FxHashSet<u64>,
-    /// The last message with the result [`ForwardResult::Unknown`]. If this or an earlier message
-    /// is repeated, it may not have been delivered.
-    last_unknown: u64,
 }
 
 /// The current owner of another shard.
@@ -112,7 +104,7 @@ async fn greet(mut channel: Channel) -> Option<(usize, u64, u64, FrameReader<Cha
     let mut frames = wire::reader(channel);
     match wire::decode(frames.next().await).ok()? {
         SenderFrame::Hello { shard, epoch, id } => Some((shard, epoch, id, frames)),
-        SenderFrame::Publish(_) | SenderFrame::Confirm(_) | SenderFrame::Release(_) => None,
+        SenderFrame::Publish(_) | SenderFrame::Confirm(_) | SenderFrame::Ping => None,
     }
 }
 
@@ -128,8 +120,6 @@ struct MessageKey {
 struct InboundChannel {
     mesh: Arc<MeshState>,
     shard: usize,
-    /// The channel's number in the `Interest`.
-    channel: u64,
     position: Arc<Mutex<LinkPosition>>,
     /// The listener groups, each with a waker for when undelivered messages should be retried.
     groups: Vec<(Arc<str>, GroupHandle, Arc<SinkWaker>)>,
@@ -143,8 +133,6 @@ struct InboundChannel {
     failures: FxHashMap<u64, (ForwardResult, u64)>,
     /// The keys of `failures`, oldest first.
     failure_order: VecDeque<u64>,
-    /// Whether a missing listener group has been logged.
-    has_missed_group: bool,
     output: FrameBuffer,
 }
 
@@ -153,7 +141,6 @@ impl InboundChannel {
         Self {
             mesh: Arc::clone(mesh),
             shard,
-            channel: mesh.peers.interest.open(shard),
             position: Arc::clone(position),
             groups: Vec::new(),
             store: CommitWaiter::new(&mesh.journal),
@@ -162,7 +149,6 @@ impl InboundChannel {
             waiting: FuturesUnordered::new(),
             failures: FxHashMap::default(),
             failure_order: VecDeque::new(),
-            has_missed_group: false,
             output: FrameBuffer::default(),
         }
     }
@@ -175,10 +161,18 @@ impl InboundChannel {
 
     async fn serve(&mut self, frames: &mut FrameReader<Channel>) -> io::Result<()> {
         let mut stopped = std::pin::pin!(self.mesh.stop.clone().cancelled_owned());
+        let mut versions = self.mesh.peers.interest.versions.requested.subscribe();
+        versions.mark_changed();
+        self.pong();
         loop {
             let has_more = tokio::select! {
                 biased;
                 () = &mut stopped => break,
+                Ok(()) = versions.changed() => {
+                    let (version, clock) = (*versions.borrow_and_update(), self.mesh.peers.clock());
+                    self.output.push(&ReceiverFrame::Version(version, clock));
+                    false
+                }
                 result = poll_fn(|cx| self.poll_step(frames, cx)) => result?,
             };
             if self.mesh.journal.is_fenced() {
@@ -204,6 +198,11 @@ impl InboundChannel {
         frames.get_mut().shutdown().await
     }
 
+    fn pong(&mut self) {
+        let is_full = self.mesh.journal.health() == StoreHealth::Full;
+        self.output.push(&ReceiverFrame::Pong(is_full));
+    }
+
     /// Delivers a batch of messages, and collects the frames to send. Returns whether the batch was
     /// full.
     fn poll_step(
@@ -212,7 +211,8 @@ impl InboundChannel {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<bool>> {
         let (mesh, position) = (Arc::clone(&self.mesh), Arc::clone(&self.position));
-        let (interest, mut wakes, mut count) = (&mesh.peers.interest, WakeList::default(), 0);
+        let (versions, mut wakes, mut count) =
+            (&mesh.peers.interest.versions, WakeList::default(), 0);
         let mut position = position.lock();
         let transaction = mesh.journal.atomic_batch();
         while count < BATCH_MESSAGES
@@ -221,12 +221,8 @@ impl InboundChannel {
             count += 1;
             match wire::decode(item)? {
                 SenderFrame::Publish(frame) => self.on_publish(*frame, &mut position, &mut wakes),
-                SenderFrame::Confirm(version) => interest.confirm(self.shard, version),
-                SenderFrame::Release(ids) => {
-                    for id in ids {
-                        mesh.peers.delivered.remove(id, &*mesh.journal);
-                    }
-                }
+                SenderFrame::Confirm(version) => versions.finish(self.shard, version),
+                SenderFrame::Ping => self.pong(),
                 SenderFrame::Hello { .. } => Err(io::Error::from(io::ErrorKind::InvalidData))?,
             }
         }
@@ -238,14 +234,6 @@ impl InboundChannel {
                 self.output.push(&ReceiverFrame::Retry);
             }
         }
-        if let Poll::Ready((changes, version)) = interest.poll_changes(self.shard, self.channel, cx)
-        {
-            for changes in changes.chunks(BATCH_FILTERS) {
-                self.output.push(&ReceiverFrame::Filters(changes.to_vec()));
-            }
-            self.output
-                .push(&ReceiverFrame::Version(version, mesh.peers.clock()));
-        }
         match count < BATCH_MESSAGES && self.output.is_empty() {
             true => Poll::Pending,
             false => Poll::Ready(Ok(count == BATCH_MESSAGES)),
@@ -254,12 +242,8 @@ impl InboundChannel {
 
     fn poll_results(&mut self, cx: &mut Context<'_>) {
         while let Poll::Ready(Some((key, progress))) = self.waiting.poll_next_unpin(cx) {
-            if let DeliveryState::Done(result, commit) = progress {
+            if let DeliveryState::Done(_, commit) = progress {
                 let mut position = self.position.lock();
-                if result == ForwardResult::Unknown {
-                    position.last_unknown = position.last_unknown.max(key.sequence);
-                }
-                position.unfinished.remove(&key.sequence);
                 position.commit = position.commit.max(commit);
             }
             self.advance(key, progress);
@@ -278,53 +262,33 @@ impl InboundChannel {
         position: &mut LinkPosition,
         wakes: &mut WakeList,
     ) {
-        let (sequence, is_routed) = (frame.sequence, frame.mode != ForwardMode::Client);
-        let topic = FxBuildHasher.hash_one(&frame.message.topic);
-        let key = MessageKey { sequence, topic };
-        if sequence <= position.sequence && !is_routed && !position.unfinished.remove(&sequence) {
+        let (sequence, is_routed) = (frame.sequence, frame.header.mode != ForwardMode::Client);
+        let topic = FxBuildHasher.hash_one(&frame.content.0.topic);
+        let (key, mesh) = (MessageKey { sequence, topic }, Arc::clone(&self.mesh));
+        let (link, is_once) = (mesh.peers.link(self.shard), frame.header.is_once);
+        if is_once && !link.set_received(sequence) {
+            // The copies may have come from an earlier owner, and may not be stored yet.
+            return self.finish(key, ForwardResult::Delivered, link.save_positions());
+        }
+        if sequence <= position.sequence && !is_routed {
             // The result was lost with the previous channel.
-            let result = match sequence <= position.last_unknown {
-                true => ForwardResult::Unknown,
-                false => ForwardResult::Delivered,
-            };
-            return self.finish(key, result, position.commit);
+            return self.finish(key, ForwardResult::Delivered, position.commit);
         }
         position.sequence = position.sequence.max(sequence);
         if let Some(failure) = self.blocking_failure(&frame, topic) {
             return self.finish(key, failure, JournalToken::COMMITTED);
         }
-        let Some(index) = self.group(&frame.group) else {
-            // A reload may be about to add the group here, and it needs all retained messages.
-            let result = match frame.message.version {
-                Some(_) => {
-                    if !std::mem::replace(&mut self.has_missed_group, true) {
-                        warn!(
-                            group = %frame.group,
-                            "refusing retained messages of an unknown listener group; use the \
-                             same configuration on all gateways"
-                        );
-                    }
-                    position.last_unknown = position.last_unknown.max(sequence);
-                    ForwardResult::Unknown
-                }
-                None => ForwardResult::NoSubscriber,
-            };
-            return self.finish(key, result, JournalToken::COMMITTED);
+        let Some(index) = self.group(&frame.header.group) else {
+            return self.finish(key, ForwardResult::NoSubscriber, JournalToken::COMMITTED);
         };
         let (_, group, waker) = &self.groups[index];
         let sinks = group.router.waiting_sinks();
         let version = sinks.version();
-        let (progress, commit) = delivery::deliver(
-            &self.mesh.peers,
-            group,
-            frame,
-            &self.pauses,
-            wakes,
-            Instant::now(),
-        );
-        match commit {
-            Some(commit) => position.commit = position.commit.max(commit),
-            None => drop(position.unfinished.insert(sequence)),
+        let (progress, commit) = delivery::deliver(group, frame, &self.pauses, wakes);
+        position.commit = position.commit.max(commit);
+        if is_once && commit != JournalToken::COMMITTED {
+            // This is in the same atomic batch as the copies.
+            link.save_positions();
         }
         if is_routed
             && !matches!(progress, DeliveryState::Done(result, _) if result >= ForwardResult::Sent)
@@ -340,9 +304,10 @@ impl InboundChannel {
     /// goes to no other shard, or if its subscribers are those that could not take the earlier one.
     fn blocking_failure(&self, frame: &PublishFrame<'_>, topic: u64) -> Option<ForwardResult> {
         let &(failure, failed_topic) = self.failures.get(&frame.follows?)?;
+        let header = &frame.header;
         let is_blocked = match failed_topic == topic {
-            true => frame.is_exclusive || !frame.audience.has_assigned_shares(),
-            false => frame.is_exclusive && failure != ForwardResult::NoSubscriber,
+            true => header.is_exclusive || header.audience.assigned.is_empty(),
+            false => header.is_exclusive && failure != ForwardResult::NoSubscriber,
         };
         is_blocked.then_some(failure)
     }
@@ -398,11 +363,5 @@ impl InboundChannel {
             JournalToken::COMMITTED => self.output.push(&ReceiverFrame::Result(sequence, result)),
             _ => self.uncommitted.push_back((commit, sequence, result)),
         }
-    }
-}
-
-impl Drop for InboundChannel {
-    fn drop(&mut self) {
-        self.mesh.peers.interest.close(self.shard, self.channel);
     }
 }

@@ -1,63 +1,80 @@
-//! Sends the messages of one link, and applies the filters and results that come back.
+//! Sends the messages of one link, and applies the results that come back.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 use tracing::debug;
 use weida_bridge::cluster::Channel;
 
-use super::wire::{self, FrameBuffer, PublishFrame, ReceiverFrame, SenderFrame};
+use super::wire::{self, FrameBuffer, ReceiverFrame, SenderFrame};
 use super::{MeshState, SERVICE};
 use crate::broker::cluster::ForwardResult;
-use crate::broker::session::{CommitWaiter, JournalToken, StoreHealth};
-
-/// The size of the messages in one write.
-const BATCH_BYTES: usize = 64 << 10;
+use crate::broker::session::CommitWaiter;
 
 /// The pause after a channel has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// How often a message that waits for the store checks whether the store is still healthy.
-const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A version of the filters, which is confirmed after the message with the given sequence number.
-/// The earlier messages were matched against older filters.
-type PendingConfirmation = Mutex<Option<(u64, u64)>>;
-
-/// Keeps a channel to `shard` open until the mesh stops.
+/// Keeps a channel to `shard` open. Never returns.
 pub(super) async fn run(mesh: Arc<MeshState>, shard: usize) {
     let link = mesh.peers.link(shard);
-    let reconnect = async {
-        loop {
-            let (read, write) = tokio::io::split(mesh.network.connect(shard, SERVICE).await);
-            link.set_up();
-            let confirmation = PendingConfirmation::default();
-            let Err(error) = tokio::select! {
-                // The last results of a shard that has stopped must be read before a write fails.
-                biased;
-                result = receive(&mesh, shard, read, &confirmation) => result,
-                result = send(&mesh, shard, write, &confirmation) => result,
-            };
-            link.set_down();
-            debug!(shard, %error, "channel to another shard has ended");
-            sleep(RECONNECT_DELAY).await;
-        }
-    };
-    let _: Option<Infallible> = mesh.stop.run_until_cancelled(reconnect).await;
+    loop {
+        let (read, write) = tokio::io::split(mesh.network.connect(shard, SERVICE).await);
+        link.set_up();
+        mesh.peers.comparisons.request();
+        let ((logged, versions), confirmed) = (watch::channel(0), AtomicU64::new(0));
+        let Err(error) = tokio::select! {
+            // The last results of a shard that has stopped must be read before a write fails.
+            biased;
+            result = receive(&mesh, shard, read, &logged) => result,
+            result = confirm(&mesh, shard, versions, &confirmed) => result,
+            result = send(&mesh, shard, write, &confirmed) => result,
+        };
+        link.set_down();
+        debug!(shard, %error, "channel to another shard has ended");
+        sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Lets publishers continue when the messages that were set aside are stored. Never returns.
+pub(super) async fn release(mesh: Arc<MeshState>, shard: usize) {
+    let (link, mut store) = (mesh.peers.link(shard), CommitWaiter::new(&mesh.journal));
+    loop {
+        link.has_aside.notified().await;
+        let (messages, commit) = link.take_aside();
+        poll_fn(|cx| store.poll(commit, cx)).await;
+        messages.into_iter().for_each(|number| link.release(number));
+    }
+}
+
+/// Reads the filter log for each of the shard's `versions`, and then has it `confirmed`.
+async fn confirm(
+    mesh: &MeshState,
+    shard: usize,
+    mut versions: watch::Receiver<u64>,
+    confirmed: &AtomicU64,
+) -> io::Result<Infallible> {
+    loop {
+        versions.changed().await.map_err(io::Error::other)?;
+        let (version, reads) = (*versions.borrow_and_update(), &mesh.peers.reads);
+        reads.wait(reads.request()).await;
+        confirmed.store(version, Ordering::Relaxed);
+        mesh.peers.link(shard).has_work.notify_one();
+    }
 }
 
 async fn send(
     mesh: &MeshState,
     shard: usize,
     mut io: WriteHalf<Channel>,
-    confirmation: &PendingConfirmation,
+    confirmed: &AtomicU64,
 ) -> io::Result<Infallible> {
     let (link, mut frames, mut batch) =
         (mesh.peers.link(shard), FrameBuffer::default(), Vec::new());
@@ -69,24 +86,17 @@ async fn send(
     });
     frames.write_to(&mut io).await?;
     loop {
-        let sent = link.take(BATCH_BYTES, &mut batch);
-        let exchanges = batch.iter().flat_map(|(.., forward)| &forward.exchange);
-        let commits = exchanges.map(|exchange| exchange.commit());
-        if let Some(commit) = commits.reduce(JournalToken::max) {
-            wait_for_store(mesh, commit).await;
+        let (commit, needs_ping) = link.take(wire::BATCH_BYTES, &mut batch);
+        mesh.wait_for_store(commit).await;
+        if needs_ping {
+            frames.push(&SenderFrame::Ping);
         }
-        let now = Instant::now();
         for (sequence, follows, forward) in batch.drain(..) {
-            let frame = PublishFrame::new(sequence, follows, &forward, now);
+            let frame = forward.frame(sequence, follows);
             frames.push(&SenderFrame::Publish(Box::new(frame)));
         }
-        let due = confirmation.lock().take_if(|(_, after)| *after <= sent);
-        if let Some((version, _)) = due {
+        if let version @ 1.. = confirmed.swap(0, Ordering::Relaxed) {
             frames.push(&SenderFrame::Confirm(version));
-        }
-        let released = link.take_released();
-        if !released.is_empty() {
-            frames.push(&SenderFrame::Release(released));
         }
         // An old retained message would get a new version, and replace those of the next owner.
         if mesh.journal.is_fenced() {
@@ -99,42 +109,19 @@ async fn send(
     }
 }
 
-/// Waits until the IDs of QoS 2 exchanges are stored, so that the next owner of this shard would
-/// repeat them. A full or failing store does not block the link.
-async fn wait_for_store(mesh: &MeshState, commit: JournalToken) {
-    let mut store = CommitWaiter::new(&mesh.journal);
-    while mesh.journal.health() == StoreHealth::Healthy {
-        let committed = poll_fn(|cx| store.poll(commit, cx));
-        if timeout(HEALTH_INTERVAL, committed).await.is_ok() {
-            return;
-        }
-    }
-}
-
 async fn receive(
     mesh: &MeshState,
     shard: usize,
     io: ReadHalf<Channel>,
-    confirmation: &PendingConfirmation,
+    logged: &watch::Sender<u64>,
 ) -> io::Result<Infallible> {
     let (link, mut frames) = (mesh.peers.link(shard), wire::reader(io));
-    let (mut changes, mut is_first) = (Vec::new(), true);
     loop {
         match wire::decode(frames.next().await)? {
-            ReceiverFrame::Filters(more) => changes.extend(more),
+            ReceiverFrame::Pong(is_full) => link.set_present(is_full),
             ReceiverFrame::Version(version, clock) => {
                 mesh.peers.observe(clock);
-                let replaces_all = std::mem::take(&mut is_first);
-                mesh.peers
-                    .apply(shard, &std::mem::take(&mut changes), replaces_all);
-                mesh.notify_routes();
-                // A pending confirmation keeps its position, so that new filters cannot delay it.
-                let mut pending = confirmation.lock();
-                *pending = Some((
-                    version,
-                    pending.map_or_else(|| link.last(), |(_, after)| after),
-                ));
-                link.has_work.notify_one();
+                logged.send_replace(version);
             }
             ReceiverFrame::Result(sequence, result) => link.finish(sequence, result, None),
             ReceiverFrame::Reply(sequence, row) => {
@@ -142,9 +129,7 @@ async fn receive(
                 link.finish(sequence, ForwardResult::Delivered, reply);
             }
             ReceiverFrame::Slow(sequence) => link.mark_slow(sequence),
-            ReceiverFrame::Stalled(sequence, sessions) => {
-                link.mark_stalled(sequence, shard, sessions)
-            }
+            ReceiverFrame::Stalled(sequence, sessions) => link.mark_stalled(sequence, sessions),
             ReceiverFrame::Retry => mesh.notify_routes(),
         }
     }

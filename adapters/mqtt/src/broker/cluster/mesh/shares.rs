@@ -12,9 +12,12 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::MeshState;
+use crate::broker::GroupHandle;
 use crate::broker::cluster::balance::CLAIM_TIMEOUT;
 use crate::broker::cluster::{ForwardMode, ForwardResult};
-use crate::broker::router::{Router, ShareGroup, StoredQueues};
+use crate::broker::router::{ShareGroup, StoredQueues};
+use crate::broker::session::StoreHealth;
+use crate::codec::QoS;
 
 /// The interval at which the members of each shared subscription are counted.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -22,7 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The most messages of one queue that are moved at once.
 const BATCH_MESSAGES: usize = 64;
 
-/// Runs until the mesh stops. A message that is being moved then stays in this shard's store.
+/// Never returns. If it is dropped, a message that is being moved stays in this shard's store.
 ///
 /// `unclaimed` has the stored queues whose members were disconnected with the shard's last owner.
 pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
@@ -40,7 +43,6 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
             }
         }
         tokio::select! {
-            () = mesh.stop.cancelled() => return,
             Some(first) = moves.next() => if let Some(number) = first {
                 moving.remove(&number);
             },
@@ -50,7 +52,7 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
                     // come back to this queue. Only a member here would deliver the others then.
                     let is_first = moving.insert(share.number());
                     if is_first || !share.has_responsive_member() {
-                        moves.push(move_queue(Arc::clone(&group.router), share, is_first));
+                        moves.push(move_queue(group.clone(), share, is_first));
                     }
                 }
             },
@@ -62,7 +64,8 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
 ///
 /// Only the first of a subscription's concurrent moves may use a shard that cannot deliver now. That
 /// one returns the subscription's number.
-async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>, is_first: bool) -> Option<u64> {
+async fn move_queue(group: GroupHandle, share: Arc<ShareGroup>, is_first: bool) -> Option<u64> {
+    let (router, journal) = (&group.router, &group.journal);
     // The other shard reports a full queue instead of dropping the message.
     let mode = ForwardMode::Routed {
         confirm: true,
@@ -73,18 +76,36 @@ async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>, is_first: bool)
         && share.needs_relief(Instant::now())
         && let Some(shard) = remote.shard_for(share.filter(), !(is_first && share.is_abandoned()))
     {
-        let copies = share.take(BATCH_MESSAGES).into_iter();
-        let sent = Vec::from_iter(copies.map(|copy| {
-            let forwarded = remote.pass_on(shard, share.filter(), &copy.message, mode, 0);
-            (copy, forwarded)
-        }));
+        let has_space = journal.health() == StoreHealth::Healthy
+            && remote.shard_for(share.filter(), true).is_some();
+        let sent = {
+            let _transaction = journal.atomic_batch();
+            Vec::from_iter(share.take(BATCH_MESSAGES).into_iter().map(|copy| {
+                let pass_on = |mode| {
+                    remote
+                        .pass_on(shard, share.filter(), &copy.message, mode, 0)
+                        .0
+                };
+                let is_qos2 = copy.message.publish().qos == QoS::ExactlyOnce;
+                if !(is_qos2 && has_space && copy.ticket.is_none()) {
+                    return (pass_on(mode), Some(copy));
+                }
+                // The link stores it in place of the queue, and delivers it exactly once.
+                let forwarded = pass_on(ForwardMode::Client);
+                share.finish_move(copy, ForwardResult::Stored);
+                (forwarded, None)
+            }))
+        };
         let mut returned = Vec::new();
-        for (copy, forwarded) in sent {
-            match forwarded.wait().await.0 {
-                result @ (ForwardResult::Rejected
+        for (forwarded, copy) in sent {
+            let ((result, _), Some(copy)) = (forwarded.wait().await, copy) else {
+                continue;
+            };
+            match result {
+                ForwardResult::Rejected
                 | ForwardResult::Sent
                 | ForwardResult::Delivered
-                | ForwardResult::Stored) => share.finish_move(copy, result),
+                | ForwardResult::Stored => share.finish_move(copy, result),
                 ForwardResult::NoSubscriber
                 | ForwardResult::Full
                 | ForwardResult::Lost

@@ -1,23 +1,21 @@
 //! The frames between two shards. Each is a big-endian 32-bit length and a value in CBOR. A channel
 //! starts with a version byte.
 
-use std::borrow::Cow;
 use std::io;
-use std::time::Duration;
 
 use bytes::{BufMut as _, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use crate::broker::cluster::{Audience, FilterChange, Forward, ForwardMode, ForwardResult};
-use crate::broker::router::Message;
-use crate::broker::session::ExchangeId;
-use crate::broker::store::rows::{MessageRow, PublisherRow};
+use crate::broker::cluster::{ForwardResult, PublishFrame};
+use crate::broker::store::rows::MessageRow;
 
-pub(super) const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 2;
+
+/// The size of the frames in one write.
+pub(super) const BATCH_BYTES: usize = 64 << 10;
 
 /// The largest frame. An MQTT packet has at most 256 MiB.
 const MAX_FRAME_BYTES: usize = 257 << 20;
@@ -36,19 +34,18 @@ pub(super) enum SenderFrame<'a> {
         id: u64,
     },
     Publish(Box<PublishFrame<'a>>),
-    /// The sender has applied the filters up to this version.
+    /// The sender has read the filters up to this version.
     Confirm(u64),
-    /// The messages of these QoS 2 exchanges will not be sent again.
-    Release(Vec<ExchangeId>),
+    /// Asks for a `Pong`.
+    Ping,
 }
 
 /// A frame from the shard that has accepted the channel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ReceiverFrame<'a> {
-    /// Changes that take effect with the next `Version`. Those before the first one replace all
-    /// earlier filters.
-    Filters(Vec<FilterChange>),
-    /// The version of the filters, and the receiver's clock for retained messages.
+    /// A sign of life, and whether the receiver's store is full. This is also the first frame.
+    Pong(bool),
+    /// The version of the filters that is in the log, and the clock for retained messages.
     Version(u64, u64),
     /// The result of the message with this sequence number.
     Result(u64, ForwardResult),
@@ -60,78 +57,6 @@ pub(super) enum ReceiverFrame<'a> {
     Stalled(u64, Vec<u64>),
     /// A message that had no subscriber, or one with a full queue, may be deliverable now.
     Retry,
-}
-
-/// A [`Forward`] with its position on the link.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PublishFrame<'a> {
-    #[serde(rename = "n")]
-    pub(super) sequence: u64,
-    /// The message that must be delivered before this one.
-    #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
-    pub(super) follows: Option<u64>,
-    #[serde(rename = "g")]
-    pub(super) group: Cow<'a, str>,
-    /// It has a version if it must be retained.
-    #[serde(rename = "m")]
-    pub(super) message: MessageRow<'a>,
-    /// Milliseconds until the message expires. The clocks of the two machines may differ.
-    #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
-    pub(super) lifetime: Option<u64>,
-    #[serde(rename = "a")]
-    pub(super) audience: Cow<'a, Audience>,
-    #[serde(rename = "k")]
-    pub(super) mode: ForwardMode,
-    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
-    pub(super) origin: Option<u64>,
-    #[serde(rename = "e")]
-    pub(super) is_exclusive: bool,
-    #[serde(rename = "s", default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) skipped: Vec<u64>,
-    #[serde(rename = "h")]
-    pub(super) hops: u8,
-    #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
-    pub(super) exchange: Option<ExchangeId>,
-}
-
-impl<'a> PublishFrame<'a> {
-    pub(super) fn new(
-        sequence: u64,
-        follows: Option<u64>,
-        forward: &'a Forward,
-        now: Instant,
-    ) -> Self {
-        let message = &forward.message;
-        let mut row = MessageRow::new(message.publish(), None);
-        row.publisher = forward
-            .publisher
-            .as_ref()
-            .map(PublisherRow::new)
-            .map(Box::new);
-        row.version = forward.is_retained.then(|| message.version());
-        let millis = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
-        Self {
-            sequence,
-            follows,
-            group: Cow::Borrowed(&forward.group),
-            message: row,
-            lifetime: message.expires_at().map(millis),
-            audience: Cow::Borrowed(&forward.audience),
-            mode: forward.mode,
-            origin: forward.origin,
-            is_exclusive: forward.is_exclusive,
-            skipped: forward.skipped.clone(),
-            hops: forward.hops,
-            exchange: forward.exchange.as_ref().map(|exchange| exchange.id),
-        }
-    }
-}
-
-/// Converts the message of a frame that has arrived at `now`.
-pub(super) fn message(row: MessageRow<'_>, lifetime: Option<u64>, now: Instant) -> Option<Message> {
-    let (publish, _) = row.into_publish()?;
-    let expires_at = lifetime.and_then(|millis| now.checked_add(Duration::from_millis(millis)));
-    Some(Message::with_expiry(publish, now, expires_at))
 }
 
 pub(super) type FrameReader<R> = FramedRead<R, LengthDelimitedCodec>;
@@ -155,6 +80,10 @@ pub(super) struct FrameBuffer(Vec<u8>);
 impl FrameBuffer {
     pub(super) const fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.0.len() >= BATCH_BYTES
     }
 
     pub(super) fn push(&mut self, frame: &impl Serialize) {

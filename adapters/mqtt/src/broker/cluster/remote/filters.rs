@@ -11,13 +11,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
+use weida_bridge::cluster::MAX_SHARDS;
 
 use super::{Peers, ShareLoad};
 use crate::broker::router::{SHARE_PREFIX, Trie};
 use crate::config::ShareStrategy;
 
-/// Topics, each with one bit per shard.
-type ShardsByTopic = BTreeMap<Box<[u8]>, u64>;
+/// Topics, each with one bit per slot. The *slot* of a filter is the number of its shard, plus
+/// [`MAX_SHARDS`] if that shard stores the matching messages.
+type ShardsByTopic = BTreeMap<Box<[u8]>, u128>;
 
 /// The filters of all other shards.
 #[derive(Debug, Default)]
@@ -26,12 +28,12 @@ pub(super) struct RemoteFilters {
     exact: ShardsByTopic,
     /// The filters whose only wildcard is a final `/#`, without it.
     subtrees: ShardsByTopic,
-    /// The remaining filters that are not shared, keyed by shard.
+    /// The remaining filters that are not shared, keyed by slot.
     patterns: Trie<()>,
     /// Keyed by [`RemoteShare::number`].
     shares: Trie<Arc<RemoteShare>>,
     shares_by_filter: HashMap<Bytes, Arc<RemoteShare>>,
-    /// The shard and the filter of each entry in the two tries.
+    /// The slot and the filter of each entry in the two tries.
     in_tries: HashSet<(usize, Bytes)>,
     last_number: u64,
 }
@@ -43,13 +45,13 @@ pub(super) struct RemoteShare {
     /// The whole filter, with its `$share/{name}/` prefix.
     pub(super) filter: Bytes,
     /// Ordered by shard, and not empty.
-    shards: Vec<(usize, ShareLoad)>,
+    pub(super) shards: Vec<(usize, ShareLoad)>,
     turns: Arc<AtomicU64>,
 }
 
 impl RemoteFilters {
-    /// Adds or updates a filter of `shard`, or removes it if it has no load.
-    pub(super) fn set(&mut self, shard: usize, filter: &Bytes, load: Option<ShareLoad>) {
+    /// Adds or updates a filter in `slot`, or removes it if it has no load.
+    pub(super) fn set(&mut self, slot: usize, filter: &Bytes, load: Option<ShareLoad>) {
         let is_shared = filter.starts_with(SHARE_PREFIX);
         let (map, topic) = match filter.strip_suffix(b"/#") {
             Some(topic) => (&mut self.subtrees, topic),
@@ -57,20 +59,20 @@ impl RemoteFilters {
         };
         if !is_shared && memchr::memchr2(b'+', b'#', topic).is_none() {
             let shards = map.entry(topic.into()).or_default();
-            *shards = *shards & !(1 << shard) | u64::from(load.is_some()) << shard;
+            *shards = *shards & !(1 << slot) | u128::from(load.is_some()) << slot;
             if *shards == 0 {
                 map.remove(topic);
             }
             return;
         }
         match load {
-            Some(_) => self.in_tries.insert((shard, filter.clone())),
-            None => self.in_tries.remove(&(shard, filter.clone())),
+            Some(_) => self.in_tries.insert((slot, filter.clone())),
+            None => self.in_tries.remove(&(slot, filter.clone())),
         };
         match (is_shared, load) {
-            (true, _) => self.set_share(shard, filter, load),
-            (false, Some(_)) => _ = self.patterns.insert(filter, shard as u64, ()),
-            (false, None) => _ = self.patterns.remove(filter, shard as u64),
+            (true, _) => self.set_share(slot % MAX_SHARDS, filter, load),
+            (false, Some(_)) => _ = self.patterns.insert(filter, slot as u64, ()),
+            (false, None) => _ = self.patterns.remove(filter, slot as u64),
         }
     }
 
@@ -78,13 +80,15 @@ impl RemoteFilters {
     pub(super) fn clear(&mut self, shard: usize) {
         for map in [&mut self.exact, &mut self.subtrees] {
             map.retain(|_, shards| {
-                *shards &= !(1 << shard);
+                *shards &= !((1 << MAX_SHARDS | 1) << shard);
                 *shards != 0
             });
         }
-        let removed = Vec::from_iter(self.in_tries.extract_if(|(other, _)| *other == shard));
-        for (_, filter) in removed {
-            self.set(shard, &filter, None);
+        let removed = self
+            .in_tries
+            .extract_if(|(slot, _)| slot % MAX_SHARDS == shard);
+        for (slot, filter) in Vec::from_iter(removed) {
+            self.set(slot, &filter, None);
         }
     }
 
@@ -108,8 +112,8 @@ impl RemoteFilters {
             || self.shares.matches_below(prefix)
     }
 
-    /// Returns one bit for each shard with a matching subscription that is not shared.
-    pub(super) fn shards_with_sessions(&self, topic: &[u8]) -> u64 {
+    /// Returns one bit for each slot with a matching subscription that is not shared.
+    pub(super) fn shards_with_sessions(&self, topic: &[u8]) -> u128 {
         let mut mask = self.exact.get(topic).unwrap_or(&0) | self.shards_with_subtree_of(topic);
         self.patterns.visit(topic, |shards| {
             shards.iter().for_each(|(shard, ())| mask |= 1 << shard);
@@ -117,7 +121,7 @@ impl RemoteFilters {
         mask
     }
 
-    fn shards_with_subtree_of(&self, topic: &[u8]) -> u64 {
+    fn shards_with_subtree_of(&self, topic: &[u8]) -> u128 {
         // `a/#` also matches `a`.
         let ends = memchr::memchr_iter(b'/', topic).chain([topic.len()]);
         let masks = ends.filter_map(|end| self.subtrees.get(&topic[..end]));
@@ -208,7 +212,7 @@ impl RemoteShare {
         let own = own.map(|load| (peers.own, load));
         let all = before.iter().chain(&own).chain(after);
         let mut reachable =
-            all.filter(|(shard, _)| *shard == peers.own || peers.link(*shard).is_up());
+            all.filter(|(shard, _)| *shard == peers.own || peers.link(*shard).is_ready());
         for avoids_backlog in [follows_load, false] {
             let candidates = reachable.clone();
             let mut candidates =
@@ -253,8 +257,9 @@ mod tests {
             let shard = *[0, 1, 63].choose(&mut rng).unwrap();
             if rng.random_bool(0.1) {
                 table.clear(shard);
-                model.retain(|(other, _)| *other != shard);
+                model.retain(|(slot, _)| slot % MAX_SHARDS != shard);
             }
+            let shard = shard + MAX_SHARDS * rng.random_range(0..2);
             if let Ok(filter) = TopicFilter::parse(&name(&mut rng, &["a", "$b", "", "+", "#"])) {
                 let load = rng.random_bool(0.6).then_some(ShareLoad::NEW);
                 table.set(shard, &Bytes::copy_from_slice(filter.as_bytes()), load);

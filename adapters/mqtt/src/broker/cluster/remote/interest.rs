@@ -1,19 +1,18 @@
-//! The topic filters of this shard, and what the other shards know of them.
-//!
-//! Each new filter gets the next version. A shard confirms a version when it forwards the messages
-//! for all filters up to it, and SUBACK waits for the confirmations of all shards.
+//! The topic filters of this shard, and the changes that are not in the filter log yet.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
-/// A listener group and a filter.
-type Key = (Arc<str>, Bytes);
+use super::Rounds;
+use crate::broker::router::SHARE_PREFIX;
+
+/// A listener group, a filter, and whether the shard stores the matching messages.
+type Key = (Arc<str>, Bytes, bool);
 
 /// The capacity of the members of a shared subscription on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,28 +33,26 @@ impl ShareLoad {
     };
 }
 
-/// A listener group, a filter, and its load unless it was removed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FilterChange(
-    pub(crate) Arc<str>,
-    pub(crate) Bytes,
-    pub(crate) Option<ShareLoad>,
-);
+/// A filter, and its load unless it was removed.
+pub(crate) type FilterChange = (Key, Option<ShareLoad>);
 
 /// The filters of all listener groups of this shard.
 #[derive(Debug)]
 pub(crate) struct Interest {
     state: Mutex<State>,
-    /// The highest version that all other shards have confirmed.
-    confirmed: watch::Sender<u64>,
+    /// Notified when there are changes to [`take`](Self::take).
+    pub(crate) has_changes: Notify,
+    /// A version is requested when it is in the log. A shard has finished it when it forwards the
+    /// messages for all filters up to it.
+    pub(crate) versions: Rounds,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     filters: HashMap<Key, Filter>,
+    changed: HashSet<Key>,
+    /// The version of the changes that were taken last.
     version: u64,
-    /// By shard.
-    readers: Vec<Reader>,
 }
 
 #[derive(Debug)]
@@ -65,144 +62,77 @@ struct Filter {
     load: ShareLoad,
 }
 
-#[derive(Debug, Default)]
-struct Reader {
-    confirmed: u64,
-    /// The number of the reader's latest channel.
-    channel: u64,
-    /// The filters that must be sent, or `None` if all must be.
-    changed: Option<HashSet<Key>>,
-    waker: Option<Waker>,
-}
-
 impl Interest {
     pub(super) fn new(own: usize, shards: usize) -> Self {
-        let mut readers = Vec::from_iter((0..shards).map(|_| Reader::default()));
-        readers[own].confirmed = u64::MAX;
-        let confirmed = readers.iter().map(|reader| reader.confirmed).min();
         Self {
-            state: Mutex::new(State {
-                filters: HashMap::new(),
-                version: 0,
-                readers,
-            }),
-            confirmed: watch::Sender::new(confirmed.unwrap_or_default()),
+            state: Mutex::default(),
+            has_changes: Notify::new(),
+            versions: Rounds::new(shards, own),
         }
     }
 
-    pub(super) fn add(&self, group: &Arc<str>, filter: &[u8]) {
-        let (key, mut state) = (key(group, filter), self.state.lock());
-        if let Some(existing) = state.filters.get_mut(&key) {
-            existing.subscriptions += 1;
+    /// Counts a new subscription with a `change` of 1, and one that has ended with -1.
+    pub(super) fn count(&self, group: &Arc<str>, filter: &[u8], is_durable: bool, change: isize) {
+        let (key, state) = (key(group, filter, is_durable), &mut *self.state.lock());
+        let filter = state.filters.entry(key.clone()).or_insert(Filter {
+            subscriptions: 0,
+            version: state.version + 1,
+            load: ShareLoad::NEW,
+        });
+        let before = filter.subscriptions;
+        filter.subscriptions = before.saturating_add_signed(change);
+        if filter.subscriptions == 0 {
+            state.filters.remove(&key);
+        } else if before > 0 {
             return;
         }
-        state.version += 1;
-        let filter = Filter {
-            subscriptions: 1,
-            version: state.version,
-            load: ShareLoad::NEW,
-        };
-        state.mark_changed(&key);
-        state.filters.insert(key, filter);
-    }
-
-    pub(super) fn remove(&self, group: &Arc<str>, filter: &[u8]) {
-        let (key, mut state) = (key(group, filter), self.state.lock());
-        if let Some(existing) = state.filters.get_mut(&key) {
-            existing.subscriptions -= 1;
-            if existing.subscriptions == 0 {
-                state.filters.remove(&key);
-                state.mark_changed(&key);
-            }
-        }
+        state.changed.insert(key);
+        self.has_changes.notify_one();
     }
 
     pub(super) fn set_load(&self, group: &Arc<str>, filter: &[u8], load: ShareLoad) {
-        let (key, mut state) = (key(group, filter), self.state.lock());
+        let (key, mut state) = (key(group, filter, true), self.state.lock());
         if let Some(existing) = state.filters.get_mut(&key)
             && std::mem::replace(&mut existing.load, load) != load
         {
-            state.mark_changed(&key);
+            state.changed.insert(key);
+            self.has_changes.notify_one();
         }
     }
 
-    pub(super) fn registration(
-        &self,
-        group: &Arc<str>,
-        filter: &[u8],
-    ) -> Option<impl Future<Output = ()> + use<>> {
-        let version = self.state.lock().filters.get(&key(group, filter))?.version;
-        let mut confirmed = self.confirmed.subscribe();
-        let is_pending = *confirmed.borrow() < version;
-        // The wait fails only if the server no longer exists.
-        is_pending.then_some(async move { drop(confirmed.wait_for(|all| *all >= version).await) })
+    /// Returns the version that has added a filter.
+    pub(super) fn version(&self, group: &Arc<str>, filter: &[u8]) -> Option<u64> {
+        let state = self.state.lock();
+        let find = |is_durable| state.filters.get(&key(group, filter, is_durable));
+        let both = [false, true].into_iter().filter_map(find);
+        both.map(|filter| filter.version).max()
     }
 
-    /// Starts sending the filters to `shard` from the beginning. Returns the channel's number.
-    pub(crate) fn open(&self, shard: usize) -> u64 {
-        let reader = &mut self.state.lock().readers[shard];
-        (reader.channel, reader.changed) = (reader.channel + 1, None);
-        reader.channel
+    pub(crate) fn len(&self) -> usize {
+        self.state.lock().filters.len()
     }
 
-    /// Stops collecting changes for a channel that has ended.
-    pub(crate) fn close(&self, shard: usize, channel: u64) {
-        let reader = &mut self.state.lock().readers[shard];
-        if reader.channel == channel {
-            (reader.changed, reader.waker) = (None, None);
-        }
-    }
-
-    /// Takes the changes for a channel, and returns them with the version that they lead to. The
-    /// first result has all filters.
-    pub(crate) fn poll_changes(
-        &self,
-        shard: usize,
-        channel: u64,
-        cx: &Context<'_>,
-    ) -> Poll<(Vec<FilterChange>, u64)> {
+    /// Takes the changes, or `all` filters, and returns them with the version that they lead to.
+    pub(crate) fn take(&self, all: bool) -> (Vec<FilterChange>, u64) {
         let state = &mut *self.state.lock();
-        let reader = &mut state.readers[shard];
-        if reader.channel != channel {
-            return Poll::Pending;
-        }
-        if reader.changed.as_ref().is_some_and(HashSet::is_empty) {
-            reader.waker = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
+        let changed = std::mem::take(&mut state.changed);
         let change = |key: &Key| {
-            let load = state.filters.get(key).map(|filter| filter.load);
-            FilterChange(Arc::clone(&key.0), key.1.clone(), load)
+            (
+                key.clone(),
+                state.filters.get(key).map(|filter| filter.load),
+            )
         };
-        let changes = match reader.changed.replace(HashSet::new()) {
-            Some(changed) => changed.iter().map(change).collect(),
-            None => state.filters.keys().map(change).collect(),
+        let changes = match all {
+            true => state.filters.keys().map(change).collect(),
+            false => changed.iter().map(change).collect(),
         };
-        Poll::Ready((changes, state.version))
-    }
-
-    /// Records that `shard` has applied all changes up to `version`.
-    pub(crate) fn confirm(&self, shard: usize, version: u64) {
-        let readers = &mut self.state.lock().readers;
-        readers[shard].confirmed = readers[shard].confirmed.max(version);
-        let all = readers.iter().map(|reader| reader.confirmed).min();
-        let all = all.unwrap_or_default();
-        self.confirmed
-            .send_if_modified(|confirmed| std::mem::replace(confirmed, all) != all);
+        state.version += 1;
+        (changes, state.version)
     }
 }
 
-impl State {
-    fn mark_changed(&mut self, key: &Key) {
-        for reader in &mut self.readers {
-            if let Some(changed) = &mut reader.changed {
-                changed.insert(key.clone());
-                reader.waker.take().into_iter().for_each(Waker::wake);
-            }
-        }
-    }
-}
-
-fn key(group: &Arc<str>, filter: &[u8]) -> Key {
-    (Arc::clone(group), Bytes::copy_from_slice(filter))
+fn key(group: &Arc<str>, filter: &[u8], is_durable: bool) -> Key {
+    let is_durable = is_durable || filter.starts_with(SHARE_PREFIX);
+    let filter = Bytes::copy_from_slice(filter);
+    (Arc::clone(group), filter, is_durable)
 }

@@ -1,148 +1,99 @@
 //! The queue of messages for another shard.
 //!
 //! A message stays queued until that shard has reported its result, and is sent again, in order, on
-//! each new channel. The queue is only in memory, so its publisher is not acknowledged before then.
+//! each new channel. Normally its publisher waits for that result. While the shard is *away*, which
+//! means without a channel or silent, the message is *set aside* instead: it is written to this
+//! shard's store, and its publisher continues. It keeps its place in the queue, also at the next
+//! owner of this shard, so no message can overtake it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
-use serde::{Deserialize, Serialize};
+use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tracing::warn;
 
-use super::exchange::MAX_EXCHANGES;
-use super::{Audience, Exchange};
-use crate::broker::auth::ClientLogin;
-use crate::broker::router::{DeliveryTicket, Message};
-use crate::broker::session::ExchangeId;
-use crate::codec::{Publish, QoS};
+use super::result::Completion;
+use super::{Forward, ForwardMode, ForwardResult, PublishFrame, unix_micros};
+use crate::broker::session::{Journal, JournalToken};
+use crate::codec::Publish;
 
-/// The size up to which at-most-once routes may fill the queue while the shard is unreachable. Their
-/// retained messages then wait, and the others are dropped.
-const AT_MOST_ONCE_BYTES: usize = 16 << 20;
+/// The interval at which [`Link::tick`] must be called.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+/// The most ticks without an answer from a shard that is not away.
+const MAX_SILENT_TICKS: u32 = 4;
 /// The size of the queue at which publishers pause.
 const CONGESTED_BYTES: usize = 32 << 20;
+/// The most bytes that are set aside for one shard.
+const MAX_ASIDE_BYTES: u64 = 64 << 20;
 /// The size of the queue at which it accepts no more messages.
 const MAX_BYTES: usize = 96 << 20;
 /// The memory of a queued message in addition to its [cost](Forward::cost).
 const ENTRY_BYTES: usize = 384;
+/// The most messages in flight whose clients no longer wait. It takes the place of the publishers'
+/// windows, so that a backlog does not overflow the queues of the subscribers.
+const ASIDE_WINDOW: usize = 256;
 
-/// A message for another shard.
-#[derive(Debug)]
-pub(crate) struct Forward {
-    /// The listener group.
-    pub(crate) group: Arc<str>,
-    pub(crate) message: Arc<Message>,
-    pub(crate) audience: Audience,
-    pub(crate) mode: ForwardMode,
-    /// The number of the publishing session.
-    pub(crate) origin: Option<u64>,
-    /// Whether the shard must retain the message.
-    pub(crate) is_retained: bool,
-    /// Whether it comes from a route that may lose it, and so need not wait for an absent shard.
-    pub(crate) is_at_most_once: bool,
-    /// The client that published a retained message.
-    pub(crate) publisher: Option<ClientLogin>,
-    /// If a message with this key is not delivered, the following ones must not overtake its retry.
-    pub(crate) order_key: Option<u64>,
-    /// Whether no other shard has a subscriber, so that the route retries if this one refuses it.
-    pub(crate) is_exclusive: bool,
-    /// The sessions that have a copy from an earlier attempt.
-    pub(crate) skipped: Vec<u64>,
-    /// How often the message has been passed on because its shared subscription was gone.
-    pub(crate) hops: u8,
-    /// Set for a client's QoS 2 message.
-    pub(crate) exchange: Option<Arc<Exchange>>,
-}
+/// The number of no session. A route that skips it has its message in this queue already.
+pub(super) const WHOLE_SHARD: u64 = 0;
 
-/// The kind of sender, which decides how a message is queued and when its result is known.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ForwardMode {
-    /// A client. The result is known when the copies are stored.
-    Client,
-    /// A sender that keeps an undeliverable message. See `FanOutTracker` for the fields.
-    Routed { confirm: bool, backpressure: bool },
-    /// A route that waits for a reply.
-    Request,
-}
+// The bits of `Link::flags`.
+const UP: u8 = 1;
+const READY: u8 = 2;
+const REFUSES_DURABLE: u8 = 4;
+const REFUSES_ALL: u8 = 8;
 
-/// The result of a message on another shard. When several are combined, the greatest applies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum ForwardResult {
-    #[default]
-    NoSubscriber,
-    /// The subscribers rejected it.
-    Rejected,
-    /// The queues of the subscribers are full.
-    Full,
-    /// The subscribers left before they acknowledged it.
-    Lost,
-    /// It was queued for a subscriber that does not acknowledge.
-    Sent,
-    /// A subscriber has it.
-    Delivered,
-    /// It is in the shard's store.
-    Stored,
-    /// The shard has not reported a result, and never will.
-    Unknown,
-}
-
-/// The combined result of one message on several shards.
-#[derive(Debug, Default)]
-pub(crate) struct Forwarded(Mutex<ForwardedState>);
-
-#[derive(Debug, Default)]
-struct ForwardedState {
-    pending: usize,
-    result: ForwardResult,
-    reply: Option<Box<Publish>>,
-    is_congested: bool,
-    waker: Option<Waker>,
-}
-
-/// One shard's part of a [`Forwarded`]. It reports its result when it is dropped.
-#[derive(Debug)]
-pub(super) struct ForwardedPart {
-    whole: Arc<Forwarded>,
-    result: ForwardResult,
-}
-
-/// The receiver of a message's result.
-#[derive(Debug)]
-pub(super) enum Completion {
-    Waiter(ForwardedPart),
-    Ticket(DeliveryTicket),
-}
+/// A message to send, with its sequence number and the one that it follows.
+pub(crate) type Outgoing = (u64, Option<u64>, Arc<Forward>);
 
 /// The messages for one shard.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Link {
+    shard: usize,
+    journal: Arc<dyn Journal>,
+    /// The size of the queue up to which messages are set aside.
+    aside_bytes: usize,
     state: Mutex<State>,
-    /// The exchanges that the shard can forget. This has its own lock, because an [`Exchange`] can
-    /// be dropped while `state` is locked.
-    released: Mutex<Vec<ExchangeId>>,
-    is_up: AtomicBool,
+    /// A summary of `state` that publishers read without the lock.
+    flags: AtomicU8,
     /// Notified when there is something to send.
     pub(crate) has_work: Notify,
+    /// Notified when there is something to [`take_aside`](Self::take_aside).
+    pub(crate) has_aside: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// By sequence number, which starts at 1.
+    /// By sequence number.
     entries: BTreeMap<u64, Entry>,
+    /// The last sequence number. It also grows from one owner to the next.
     last: u64,
     /// The last sequence number that was taken for the current channel.
     sent: u64,
+    /// The sequence number up to which the messages of clients are stored.
+    stored: u64,
+    /// The last message from the other shard that had to be delivered exactly once.
+    received: u64,
+    /// Commits when all rows that this link has written are stored.
+    commit: JournalToken,
     bytes: usize,
     /// The last unfinished message of each order key.
     last_of_key: FxHashMap<u64, u64>,
+    /// The messages whose publishers continue when `commit` has committed.
+    aside: Vec<u64>,
+    /// The messages that count against [`ASIDE_WINDOW`].
+    window: FxHashSet<u64>,
+    silent_ticks: u32,
+    needs_ping: bool,
+    is_up: bool,
+    is_away: bool,
+    /// Whether the other shard's store is full.
+    is_full: bool,
     is_closed: bool,
-    /// Whether a full queue has been logged since the last channel was opened.
-    has_warned: bool,
 }
 
 #[derive(Debug)]
@@ -152,175 +103,261 @@ struct Entry {
     follows: Option<u64>,
     bytes: usize,
     completion: Option<Completion>,
-}
-
-impl Forward {
-    /// Returns the approximate size of the message and its audience in bytes.
-    fn cost(&self) -> usize {
-        self.message.cost() + self.audience.cost()
-    }
-
-    /// Returns whether the message waits while the shard is unreachable.
-    pub(super) fn is_reliable(&self) -> bool {
-        self.mode != ForwardMode::Request
-            && (self.is_retained || self.message.publish().qos != QoS::AtMostOnce)
-    }
-}
-
-impl Forwarded {
-    pub(super) fn add_part(self: &Arc<Self>) -> ForwardedPart {
-        self.0.lock().pending += 1;
-        ForwardedPart {
-            whole: Arc::clone(self),
-            result: ForwardResult::Unknown,
-        }
-    }
-
-    /// Returns whether the publisher should pause until the result is known.
-    pub(crate) fn is_congested(&self) -> bool {
-        self.0.lock().is_congested
-    }
-
-    /// Polls for the results of all shards, or for the first reply to a request.
-    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<(ForwardResult, Option<Box<Publish>>)> {
-        let mut state = self.0.lock();
-        if state.pending == 0 || state.reply.is_some() {
-            return Poll::Ready((state.result, state.reply.take()));
-        }
-        state.waker = Some(cx.waker().clone());
-        Poll::Pending
-    }
-
-    /// Waits for [`poll`](Self::poll). This method is cancel safe.
-    pub(crate) async fn wait(&self) -> (ForwardResult, Option<Box<Publish>>) {
-        std::future::poll_fn(|cx| self.poll(cx)).await
-    }
-}
-
-impl Drop for ForwardedPart {
-    fn drop(&mut self) {
-        let mut state = self.whole.0.lock();
-        (state.pending, state.result) = (state.pending - 1, state.result.max(self.result));
-        if state.pending == 0 || state.reply.is_some() {
-            state.waker.take().into_iter().for_each(Waker::wake);
-        }
-    }
-}
-
-impl Completion {
-    fn finish(self, result: ForwardResult, reply: Option<Box<Publish>>) {
-        match self {
-            Self::Waiter(mut part) => {
-                part.result = result;
-                if reply.is_some() {
-                    part.whole.0.lock().reply = reply;
-                }
-            }
-            Self::Ticket(ticket) => ticket.forwarded(result),
-        }
-    }
+    /// The commit of its row, if it has one.
+    row: Option<JournalToken>,
 }
 
 impl Link {
+    /// Creates the link to `shard`, which may use `store_bytes` of this shard's store.
+    pub(super) fn new(shard: usize, journal: &Arc<dyn Journal>, store_bytes: u64) -> Self {
+        Self {
+            shard,
+            journal: Arc::clone(journal),
+            aside_bytes: store_bytes.min(MAX_ASIDE_BYTES) as usize,
+            state: Mutex::new(State {
+                // The clock matters only if the store has lost the last number.
+                last: unix_micros(),
+                is_away: true,
+                ..State::default()
+            }),
+            flags: AtomicU8::new(0),
+            has_work: Notify::new(),
+            has_aside: Notify::new(),
+        }
+    }
+
+    /// Runs `change` under the lock, and updates the flags.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let state = &mut *self.state.lock();
+        let result = change(state);
+        let is_refusing = state.is_full || (state.is_away && state.bytes >= self.aside_bytes);
+        let flags = (u8::from(state.is_up) * UP)
+            | (u8::from(!state.is_away && !state.is_full) * READY)
+            | (u8::from(is_refusing) * REFUSES_DURABLE)
+            | (u8::from(state.bytes >= MAX_BYTES) * REFUSES_ALL);
+        if self.flags.swap(flags, Ordering::Relaxed) < REFUSES_DURABLE && flags >= REFUSES_DURABLE {
+            let (shard, is_store_full) = (self.shard, state.is_full);
+            warn!(
+                shard,
+                is_store_full, "refusing messages that another shard cannot store"
+            );
+        }
+        result
+    }
+
+    fn has_flag(&self, flags: u8) -> bool {
+        self.flags.load(Ordering::Relaxed) & flags != 0
+    }
+
     /// Returns whether there is a channel to the shard.
     pub(super) fn is_up(&self) -> bool {
-        self.is_up.load(Ordering::Relaxed)
+        self.has_flag(UP)
     }
 
-    /// Returns whether the queue is filling up.
-    pub(super) fn is_congested(&self) -> bool {
-        self.state.lock().bytes >= CONGESTED_BYTES
+    /// Returns whether the shard answers and can store messages.
+    pub(super) fn is_ready(&self) -> bool {
+        self.has_flag(READY)
     }
 
-    /// Returns whether all messages are finished or wait for stalled subscribers.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.state.lock().bytes == 0
+    /// Returns whether a client's message must be refused before it is delivered anywhere.
+    pub(super) fn refuses(&self, is_durable: bool) -> bool {
+        self.has_flag(REFUSES_ALL | (u8::from(is_durable) * REFUSES_DURABLE))
     }
 
-    /// Returns the sequence number of the last message that was queued.
-    pub(crate) fn last(&self) -> u64 {
-        self.state.lock().last
+    /// Returns the number of messages that a shard that stops should still send.
+    pub(crate) fn unflushed(&self) -> usize {
+        let state = self.state.lock();
+        let is_safe = |entry: &Entry| entry.row.is_some() || !entry.forward.has_subscribers;
+        let is_flushed = |entry: &&Entry| entry.bytes == 0 || (state.is_away && is_safe(entry));
+        state.entries.len() - state.entries.values().filter(is_flushed).count()
     }
 
-    /// Queues a message. If the queue is full, the result is [`ForwardResult::Unknown`].
-    pub(super) fn push(&self, forward: Forward, mut completion: Option<Completion>) {
+    /// Continues the sequence numbers of the previous owner.
+    pub(crate) fn restore_positions(&self, (last, received): (u64, u64)) {
+        self.update(|state| (state.last, state.received) = (state.last.max(last), received));
+    }
+
+    /// Queues a message that the previous owner has stored. Returns `None` if the row is invalid.
+    pub(crate) fn restore(&self, row: &[u8]) -> Option<()> {
+        let (stored_at, frame): (SystemTime, PublishFrame<'_>) = ciborium::from_reader(row).ok()?;
+        let age = stored_at.elapsed().unwrap_or_default();
+        let content = frame.content.into_content(age, Instant::now())?;
+        let forward = Forward::durable(frame.header.into_owned(), content);
+        let row = Some(JournalToken::COMMITTED);
+        self.update(|state| state.insert(frame.sequence, forward, None).row = row);
+        Some(())
+    }
+
+    /// Records the arrival of a message that is delivered exactly once. Returns whether it is new.
+    pub(crate) fn set_received(&self, sequence: u64) -> bool {
         let mut state = self.state.lock();
-        if forward.is_at_most_once && !self.is_up() {
-            let mut finish = |result| completion.take().map(|done| done.finish(result, None));
-            if state.bytes < AT_MOST_ONCE_BYTES {
-                finish(ForwardResult::Sent);
-            } else if !forward.is_retained {
-                finish(ForwardResult::Full);
-                return;
+        let is_new = sequence > state.received;
+        state.received = state.received.max(sequence);
+        is_new
+    }
+
+    /// Stores the last sequence numbers in both directions.
+    pub(crate) fn save_positions(&self) -> JournalToken {
+        let state = self.state.lock();
+        (self.journal).save_link(self.shard, (state.last, state.received))
+    }
+
+    /// Queues a message, and returns the commit of its row if it is stored.
+    pub(super) fn push(&self, forward: Forward, completion: Option<Completion>) -> JournalToken {
+        let (is_once, is_will) = (forward.header.is_once, forward.is_will);
+        self.update(|state| {
+            if state.is_away && !forward.is_durable && state.bytes >= self.aside_bytes / 2 {
+                // The rest is kept for persistent subscribers.
+                (completion.into_iter()).for_each(|done| done.finish(ForwardResult::Full, None));
+                return JournalToken::COMMITTED;
             }
-        }
-        if state.bytes >= CONGESTED_BYTES
-            && let Some(Completion::Waiter(part)) = &completion
-        {
-            part.whole.0.lock().is_congested = true;
-        }
-        let is_full = state.bytes >= MAX_BYTES;
-        if is_full && !std::mem::replace(&mut state.has_warned, true) {
-            warn!("the queue for another shard is full, refusing its messages");
-        }
-        if is_full || state.is_closed {
+            if state.bytes >= CONGESTED_BYTES {
+                completion.iter().for_each(Completion::set_congested);
+            }
+            // A client cannot repeat a QoS 2 message, so `refuses` has been checked instead.
+            if state.is_closed || (state.bytes >= MAX_BYTES && (is_will || !is_once)) {
+                return JournalToken::COMMITTED;
+            }
+            let sequence = state.last + 1;
+            state.insert(sequence, forward, completion);
+            if is_once || is_will {
+                // The next owner must not send it ahead of the publisher's earlier messages.
+                let first = std::mem::replace(&mut state.stored, sequence) + 1;
+                let entries = state.entries.range(first..);
+                let own =
+                    entries.filter(|entry| entry.1.forward.header.mode == ForwardMode::Client);
+                for earlier in Vec::from_iter(own.map(|(sequence, _)| *sequence)) {
+                    self.store(state, earlier);
+                }
+            }
+            self.set_aside(state, sequence);
+            self.has_work.notify_one();
+            state.entries[&sequence].row.unwrap_or_default()
+        })
+    }
+
+    /// Writes a message to the store, unless it is there or may be lost.
+    fn store(&self, state: &mut State, sequence: u64) {
+        let entry = state.entries.get_mut(&sequence);
+        let entry = entry.filter(|entry| entry.row.is_none() && entry.forward.must_not_be_lost());
+        let Some(entry) = entry else { return };
+        let (mut row, frame) = (Vec::new(), entry.forward.frame(sequence, None));
+        // This fails only if the clock is before 1970.
+        let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
+        ciborium::into_writer(&(now, frame), &mut row).expect("it is written into memory");
+        let journal = &self.journal;
+        journal.save_link(self.shard, (state.last, state.received));
+        state.commit = journal.save_forward(self.shard, sequence, Some(row.into()));
+        entry.row = Some(state.commit);
+    }
+
+    /// Lets the publisher of a message continue, if the shard cannot take it now.
+    fn set_aside(&self, state: &mut State, sequence: u64) {
+        let Some(entry) = state.entries.get_mut(&sequence) else {
+            return;
+        };
+        let forward = &entry.forward;
+        let is_stuck = state.is_away || (state.is_full && forward.is_durable);
+        let may_continue = match (&entry.completion, forward.header.mode) {
+            (Some(Completion::Waiter(_)), ForwardMode::Client) => true,
+            (Some(Completion::Ticket(_)), _) => {
+                !(forward.is_durable && state.bytes >= self.aside_bytes)
+            }
+            // A request or the queue of a shared subscription needs the real result.
+            (Some(Completion::Waiter(_)) | None, _) => false,
+        };
+        if !(is_stuck && may_continue) {
             return;
         }
-        let (sequence, bytes) = (state.last + 1, forward.cost() + ENTRY_BYTES);
-        let key = forward.order_key;
-        let entry = Entry {
-            follows: key.and_then(|key| state.last_of_key.insert(key, sequence)),
-            forward: Arc::new(forward),
-            bytes,
-            completion,
-        };
-        (state.last, state.bytes) = (sequence, state.bytes + bytes);
-        state.entries.insert(sequence, entry);
-        if state.sent + 1 == sequence {
-            self.has_work.notify_one();
-        }
-    }
-
-    /// Takes the next messages to send, with their sequence numbers and those that they follow.
-    /// Returns the sequence number up to which all messages have been taken.
-    pub(crate) fn take(
-        &self,
-        max_bytes: usize,
-        batch: &mut Vec<(u64, Option<u64>, Arc<Forward>)>,
-    ) -> u64 {
-        let state = &mut *self.state.lock();
-        let (mut bytes, mut sent) = (0, state.last);
-        for (sequence, entry) in state.entries.range(state.sent + 1..) {
-            batch.push((*sequence, entry.follows, Arc::clone(&entry.forward)));
-            bytes += entry.forward.cost();
-            if bytes >= max_bytes {
-                sent = *sequence;
-                break;
+        if forward.must_not_be_lost() {
+            self.store(state, sequence);
+            state.aside.push(sequence);
+            self.has_aside.notify_one();
+        } else if let Some(completion) = entry.completion.take() {
+            match forward.has_subscribers {
+                true => completion.finish(ForwardResult::Sent, None),
+                false => completion.finish(ForwardResult::NoSubscriber, None),
             }
         }
-        state.sent = sent;
-        sent
     }
 
-    /// Queues the ID of a finished exchange.
-    pub(super) fn release(&self, id: ExchangeId) {
-        let mut released = self.released.lock();
-        if released.len() < MAX_EXCHANGES {
-            released.push(id);
-            self.has_work.notify_one();
+    fn set_all_aside(&self, state: &mut State) {
+        for sequence in Vec::from_iter(state.entries.keys().copied()) {
+            self.set_aside(state, sequence);
         }
     }
 
-    pub(crate) fn take_released(&self) -> Vec<ExchangeId> {
-        std::mem::take(&mut self.released.lock())
+    /// Takes the messages that were set aside, to [`release`](Self::release) them after the commit.
+    pub(crate) fn take_aside(&self) -> (Vec<u64>, JournalToken) {
+        let mut state = self.state.lock();
+        (std::mem::take(&mut state.aside), state.commit)
+    }
+
+    /// Acknowledges a client's stored message. A route treats the shard like a stalled subscriber,
+    /// because it must still learn whether the message had one.
+    pub(crate) fn release(&self, sequence: u64) {
+        if let Some(entry) = self.state.lock().entries.get_mut(&sequence) {
+            let is_waiter = |done: &mut _| matches!(done, Completion::Waiter(_));
+            match entry.completion.take_if(is_waiter) {
+                Some(waiter) => waiter.finish(ForwardResult::Stored, None),
+                None => entry.mark_stalled(self.shard, vec![WHOLE_SHARD]),
+            }
+        }
+    }
+
+    /// Takes the next messages to send. Returns the commit that they must wait for, and whether a
+    /// ping is due.
+    pub(crate) fn take(&self, max_bytes: usize, batch: &mut Vec<Outgoing>) -> (JournalToken, bool) {
+        let state = &mut *self.state.lock();
+        let (mut bytes, mut commit) = (0, JournalToken::COMMITTED);
+        for (sequence, entry) in state.entries.range(state.sent + 1..) {
+            let header = &entry.forward.header;
+            if bytes >= max_bytes || (state.window.len() >= ASIDE_WINDOW && !state.is_full) {
+                break;
+            }
+            if entry.row.is_some()
+                && entry.completion.is_none()
+                && header.mode == ForwardMode::Client
+            {
+                state.window.insert(*sequence);
+            }
+            if header.is_once {
+                commit = commit.max(entry.row.unwrap_or_default());
+            }
+            batch.push((*sequence, entry.follows, Arc::clone(&entry.forward)));
+            (state.sent, bytes) = (*sequence, bytes + entry.forward.cost());
+        }
+        (commit, std::mem::take(&mut state.needs_ping))
     }
 
     /// Reports the result of a message, and the reply if it is a request.
     pub(crate) fn finish(&self, sequence: u64, result: ForwardResult, reply: Option<Box<Publish>>) {
-        let completion = self.state.lock().remove(sequence, result);
-        if let Some(completion) = completion {
+        if let Some(completion) = self.update(|state| self.remove(state, sequence, result)) {
             completion.finish(result, reply);
         }
+    }
+
+    fn remove(
+        &self,
+        state: &mut State,
+        sequence: u64,
+        result: ForwardResult,
+    ) -> Option<Completion> {
+        let entry = state.entries.remove(&sequence)?;
+        state.bytes -= entry.bytes;
+        if entry.row.is_some() {
+            self.journal.save_forward(self.shard, sequence, None);
+        }
+        if state.window.remove(&sequence) {
+            self.has_work.notify_one();
+        }
+        // A chain ends at a failure. Otherwise it would keep failing while messages overlap.
+        if let Some(key) = entry.forward.order_key
+            && (result < ForwardResult::Sent || state.last_of_key.get(&key) == Some(&sequence))
+        {
+            state.last_of_key.remove(&key);
+        }
+        entry.completion
     }
 
     /// Reports that the copies of a message are stored, and that their subscribers are slow.
@@ -335,68 +372,88 @@ impl Link {
 
     /// Reports that only stalled subscribers have a message. Their queues limit the number of
     /// such messages, so they no longer count against this queue.
-    pub(crate) fn mark_stalled(&self, sequence: u64, shard: usize, sessions: Vec<u64>) {
-        let state = &mut *self.state.lock();
-        if let Some(entry) = state.entries.get_mut(&sequence) {
-            state.bytes -= std::mem::take(&mut entry.bytes);
-            entry.completion = match entry.completion.take() {
-                Some(Completion::Ticket(ticket)) => ticket
-                    .into_overdue_on(shard, sessions)
-                    .map(Completion::Ticket),
-                other => other,
-            };
-        }
+    pub(crate) fn mark_stalled(&self, sequence: u64, sessions: Vec<u64>) {
+        self.update(|state| {
+            if let Some(entry) = state.entries.get_mut(&sequence) {
+                state.bytes -= std::mem::take(&mut entry.bytes);
+                entry.mark_stalled(self.shard, sessions);
+            }
+        });
+    }
+
+    /// Asks for a sign of life while messages wait, and notices if there is none.
+    pub(crate) fn tick(&self) {
+        self.update(|state| {
+            if !state.entries.is_empty() || state.is_full {
+                (state.silent_ticks, state.needs_ping) =
+                    (state.silent_ticks.saturating_add(1), true);
+                self.has_work.notify_one();
+            }
+            if state.silent_ticks > MAX_SILENT_TICKS && !std::mem::replace(&mut state.is_away, true)
+            {
+                self.set_all_aside(state);
+            }
+        });
+    }
+
+    /// Reports a sign of life, and whether the shard's store is full.
+    pub(crate) fn set_present(&self, is_full: bool) {
+        self.update(|state| {
+            (state.silent_ticks, state.is_away) = (0, false);
+            if !std::mem::replace(&mut state.is_full, is_full) && is_full {
+                self.set_all_aside(state);
+                self.has_work.notify_one();
+            }
+        });
     }
 
     /// Starts a new channel, on which all unfinished messages are sent again.
     pub(crate) fn set_up(&self) {
-        let mut state = self.state.lock();
-        (state.sent, state.has_warned) = (0, false);
-        self.is_up.store(true, Ordering::Relaxed);
+        self.update(|state| (state.is_up, state.sent, state.window) = (true, 0, <_>::default()));
     }
 
-    /// Ends the channel. Unreliable messages are dropped, and QoS 0 publishers and at-most-once
-    /// routes stop waiting.
+    /// Ends the channel. Unreliable messages are dropped, and the others are set aside.
     pub(crate) fn set_down(&self) {
-        self.is_up.store(false, Ordering::Relaxed);
-        let (mut state, mut dropped) = (self.state.lock(), Vec::new());
-        for (sequence, entry) in &mut state.entries {
-            if !entry.forward.is_reliable() {
-                dropped.push(*sequence);
-            } else if entry.forward.is_at_most_once {
-                if let Some(completion) = entry.completion.take() {
-                    completion.finish(ForwardResult::Sent, None);
+        self.update(|state| {
+            (state.is_up, state.is_away, state.is_full) = (false, true, false);
+            let entries = state.entries.iter();
+            let dropped = entries.filter(|(_, entry)| !entry.forward.is_reliable());
+            for sequence in Vec::from_iter(dropped.map(|(sequence, _)| *sequence)) {
+                if let Some(completion) = self.remove(state, sequence, ForwardResult::Lost) {
+                    completion.finish(ForwardResult::Lost, None);
                 }
-            } else if entry.forward.message.publish().qos == QoS::AtMostOnce {
-                let is_waiter = |completion: &mut _| matches!(completion, Completion::Waiter(_));
-                drop(entry.completion.take_if(is_waiter));
             }
-        }
-        for sequence in dropped {
-            if let Some(completion) = state.remove(sequence, ForwardResult::Lost) {
-                completion.finish(ForwardResult::Lost, None);
-            }
-        }
+            self.set_all_aside(state);
+        });
     }
 
-    /// Ends all messages with [`ForwardResult::Unknown`], now and in future. Returns their number.
-    pub(crate) fn close(&self) -> usize {
-        let mut state = self.state.lock();
-        (state.is_closed, state.bytes) = (true, 0);
-        std::mem::take(&mut state.entries).len()
+    /// Ends all messages with [`ForwardResult::Unknown`], now and in future. Their rows remain.
+    pub(crate) fn close(&self) {
+        self.update(|state| (state.is_closed, state.bytes, state.entries) = (true, 0, [].into()));
+    }
+}
+
+impl Entry {
+    fn mark_stalled(&mut self, shard: usize, sessions: Vec<u64>) {
+        self.completion = match self.completion.take() {
+            Some(Completion::Ticket(ticket)) => ticket
+                .into_overdue_on(shard, sessions)
+                .map(Completion::Ticket),
+            other => other,
+        };
     }
 }
 
 impl State {
-    fn remove(&mut self, sequence: u64, result: ForwardResult) -> Option<Completion> {
-        let entry = self.entries.remove(&sequence)?;
-        self.bytes -= entry.bytes;
-        // A chain ends at a failure. Otherwise it would keep failing while messages overlap.
-        if let Some(key) = entry.forward.order_key
-            && (result < ForwardResult::Sent || self.last_of_key.get(&key) == Some(&sequence))
-        {
-            self.last_of_key.remove(&key);
-        }
-        entry.completion
+    fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
+        let (key, bytes) = (forward.order_key, forward.cost() + ENTRY_BYTES);
+        (self.last, self.bytes) = (self.last.max(sequence), self.bytes + bytes);
+        self.entries.entry(sequence).or_insert(Entry {
+            follows: key.and_then(|key| self.last_of_key.insert(key, sequence)),
+            forward: Arc::new(forward),
+            bytes,
+            completion: done,
+            row: None,
+        })
     }
 }

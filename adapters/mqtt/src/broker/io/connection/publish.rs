@@ -13,7 +13,7 @@ use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
 #[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, Scope};
+use crate::broker::cluster::{ForwardOptions, Forwarded};
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
@@ -184,10 +184,23 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 DispatchResult::default(),
             );
         }
-        // Other shards may not have stored the first copy, so they get a retry like the routes.
-        let fans_out = is_first || self.server.router.is_sharded();
-        let retains = publish.retain && fans_out && !self.server.mqtt().routes_only;
-        if is_first && self.is_store_full_for(&publish, retains) {
+        let fans_out = is_first && !self.server.mqtt().routes_only;
+        let retains = publish.retain && fans_out;
+        let is_full = is_first && self.is_store_full_for(&publish, retains);
+        #[cfg(feature = "cluster")]
+        let is_full = match publish.packet_id {
+            Some(id) if fans_out && self.server.router.is_refused_by_shard(&publish.topic) => {
+                if !self.is_v5() {
+                    // The client sends it again on its next connection.
+                    self.session.inbound_qos2().resolve(id, None);
+                    self.handler.track(serial, 0, Forwarded::withheld());
+                    return (PublishVerdict::Withheld, DispatchResult::default());
+                }
+                true
+            }
+            Some(_) | None => is_full,
+        };
+        if is_full {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                 .with_reason("the store is full");
             self.report_rejection(rejection, Some(&publish.topic));
@@ -221,21 +234,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             retained = Some(message);
         }
-        #[cfg(feature = "cluster")]
-        let mut exchange = None;
         if let Some(packet_id) = publish.packet_id
             && publish.qos == QoS::ExactlyOnce
+            && is_first
         {
-            let mut received = self.session.inbound_qos2();
-            #[cfg(feature = "cluster")]
-            if self.server.router.is_sharded() {
-                exchange = Some(received.exchange(packet_id));
-            }
-            if is_first {
-                // The writes of one pass of the event loop form one transaction, so the identifier
-                // is stored atomically with the queued and retained copies.
-                commit = commit.max(received.persist(packet_id));
-            }
+            // The writes of one pass of the event loop form one transaction, so the identifier is
+            // stored atomically with the queued, retained and forwarded copies.
+            commit = commit.max(self.session.inbound_qos2().persist(packet_id));
         }
         let dispatched = self.handler.dispatch(&publish, serial, self.now);
         if let Some(rejection) = dispatched.rejection {
@@ -245,7 +250,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.acks.queue.expect(serial, dispatched.matched_routes());
             self.acks.queue.wait_for_commit(serial, commit);
         }
-        if !fans_out {
+        if !is_first {
             return (PublishVerdict::Accepted, dispatched);
         }
         if self.server.mqtt().routes_only {
@@ -266,10 +271,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             wakes: Some(&mut self.wakes),
             #[cfg(feature = "cluster")]
             forward: ForwardOptions {
-                scope: if is_first { Scope::All } else { Scope::Retry },
                 is_retained: retains,
                 publisher: publisher.as_ref(),
-                exchange: exchange.as_ref(),
                 ..ForwardOptions::default()
             },
             ..PublishContext::default()
@@ -286,7 +289,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         // A retained message counts as accepted even without subscribers.
         // So does a QoS 0 message for other shards, whose result is not awaited.
-        let is_accepted = retains || !is_first || (serial.is_none() && delivered.is_forwarded());
+        let is_accepted = retains || (serial.is_none() && delivered.is_forwarded());
         #[cfg(feature = "cluster")]
         if let Some(forwarded) = delivered.forwarded {
             if let Some(serial) = serial {

@@ -12,8 +12,8 @@ use crate::metrics::{CloseCause, RejectionCause};
 pub(super) enum Qos2Arrival {
     /// The first copy, which goes to all recipients.
     First,
-    /// A duplicate whose routes had no definite result. It goes to the routes and to other shards
-    /// again, but not to the sessions here.
+    /// A duplicate whose routes had no definite result. It goes to the routes again, but not to the
+    /// subscribers.
     RetryRoutes,
     /// A duplicate that has been delivered, with its result if known.
     Duplicate(Option<PublishVerdict>),

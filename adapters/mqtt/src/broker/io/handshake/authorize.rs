@@ -148,11 +148,14 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }
-        let token = session_guard.persist(DisconnectPolicy {
-            expiry_secs,
-            will: will.map(detached).map(Box::new),
-            keep_will_stored: false,
-        });
+        let token = session_guard.persist(
+            DisconnectPolicy {
+                expiry_secs,
+                will: will.map(detached).map(Box::new),
+                keep_will_stored: false,
+            },
+            server.handlers.has_event_routes(),
+        );
         let mut waiter = CommitWaiter::new(server.sessions.journal());
         let committed = poll_fn(|cx| waiter.poll(token, cx));
         let deadline = self.deadline.min(Instant::now() + COMMIT_TIMEOUT);

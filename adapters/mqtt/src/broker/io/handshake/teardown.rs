@@ -90,14 +90,15 @@ pub(crate) async fn run<I: PublishHandlerFactory>(
     Box::pin(clean_up(server, connected, driver, stop, close_reason)).await;
 }
 
-/// Passes an event to the current routes, unless a shutdown has closed them.
+/// Passes an event to the current routes. A shutdown causes none, except in a cluster, where the
+/// clients move to another gateway.
 fn publish_event<I: PublishHandlerFactory>(
     server: &ServerContext<I>,
     connected: &AdmittedClient,
     stop: &CancellationToken,
     event: ClientEvent,
 ) {
-    if !stop.is_cancelled() {
+    if !stop.is_cancelled() || server.sessions.stores_all_wills {
         let (successor, client) = (server.successor(), &connected.session_guard.client_handle);
         let current = successor.as_deref().unwrap_or(server);
         current.handlers.publish_event(client, event);

@@ -139,13 +139,14 @@ proptest! {
 #[test]
 fn refused_message_does_not_outdate_that_of_another_shard() {
     let ((mut retained, _), now) = (retained_messages(1, 1 << 20), Instant::now());
-    retained.share_with(Arc::new(Peers::new(0, 2)));
+    let peers = Peers::new(0, 2, &retained.journal, 0);
+    retained.share_with(Arc::new(peers));
     retained.set(&message("a", b"1", None, now), now).unwrap();
     retained
         .set(&message("b", b"2", None, now), now)
         .unwrap_err();
     let earlier = message("b", b"1", None, now);
     earlier.set_version(1);
-    retained.set(&earlier, now).unwrap();
+    retained.change(&earlier, None, true, now).unwrap();
     assert_eq!(matching_topics(&retained, "#", now, 10), ["a", "b"]);
 }

@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+#[cfg(feature = "cluster")]
+use bytes::Bytes;
 use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
 use crate::broker::router::{Message, Subscription};
-#[cfg(feature = "cluster")]
-use crate::broker::session::ExchangeId;
 use crate::broker::session::{
-    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, Qos2Identity,
-    RetainedChange, SessionRecord, StoreHealth, will_to_publish,
+    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, RetainedChange,
+    SessionRecord, StoreHealth, will_to_publish,
 };
 use crate::broker::store::batch::message_row;
 use crate::broker::store::changes::QueuedCopy;
@@ -22,7 +22,7 @@ use crate::broker::store::commit_tracker::PendingWakers;
 use crate::broker::store::keys::{self, QueueId, StoredKey};
 use crate::broker::store::read_queue::read_copies;
 use crate::broker::store::rows::{
-    FilterRow, MessageRow, PublisherRow, ReceivedRow, SessionRow, WillRow, encode_row,
+    FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row,
 };
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
 
@@ -98,14 +98,9 @@ impl Journal for StoreWriter {
         self.put(key, None, AwaitedBy::Session, false)
     }
 
-    fn save_packet_id(
-        &self,
-        session: StoredKey,
-        packet_id: PacketId,
-        identity: Qos2Identity,
-    ) -> JournalToken {
+    fn save_packet_id(&self, session: StoredKey, packet_id: PacketId) -> JournalToken {
         let key = keys::received(session, packet_id);
-        let value = encode_row(&key, &ReceivedRow::from(identity));
+        let value = encode_row(&key, &());
         // The session tracks its stored identifiers, so this row does not exist yet.
         self.put(key, Some(value), AwaitedBy::Publisher, true)
     }
@@ -116,15 +111,19 @@ impl Journal for StoreWriter {
     }
 
     #[cfg(feature = "cluster")]
-    fn save_exchange(&self, id: ExchangeId) -> JournalToken {
-        let key = keys::exchange(id.to_bytes());
-        let value = encode_row(&key, &id);
-        self.put(key, Some(value), AwaitedBy::Publisher, true)
+    fn save_link(&self, shard: usize, positions: (u64, u64)) -> JournalToken {
+        let key = keys::link(shard);
+        let value = encode_row(&key, &positions);
+        self.put(key, Some(value), AwaitedBy::Publisher, false)
     }
 
     #[cfg(feature = "cluster")]
-    fn delete_exchange(&self, id: ExchangeId) {
-        self.put(keys::exchange(id.to_bytes()), None, AwaitedBy::None, false);
+    fn save_forward(&self, shard: usize, sequence: u64, row: Option<Bytes>) -> JournalToken {
+        let key = keys::forward(shard, sequence);
+        match row.map(|row| encode_row(&key, &row)) {
+            None => self.put(key, None, AwaitedBy::None, false),
+            value => self.put(key, value, AwaitedBy::Publisher, true),
+        }
     }
 
     fn save_copy(
