@@ -1,6 +1,9 @@
 //! The MQTT server: all listeners of a gateway, with their sessions and routes.
 
 mod reload;
+#[cfg(test)]
+#[cfg(feature = "cluster")]
+mod simulation;
 mod state;
 mod tenants;
 

@@ -41,3 +41,5 @@ pub(crate) use restore::restore;
 pub(crate) use stream::Stream;
 pub(crate) use tenant::{PublishFinisher, TenantShare};
 pub(crate) use write::WriteBuffer;
+#[cfg(all(test, feature = "cluster"))]
+pub(crate) use {acceptor::Accepted, listener::spawn as spawn_connection};

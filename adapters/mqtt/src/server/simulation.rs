@@ -1,0 +1,237 @@
+//! Runs three gateways with the real relays, sessions and mesh in virtual time, under random faults.
+//!
+//! The same clients also run against a single gateway without faults, and must see the same. A seed
+//! fixes the faults and the latencies. The order of tasks within one instant can still vary.
+//! `WEIDA_SEEDS` sets the number of runs, and `WEIDA_SEED` the first.
+
+mod clients;
+mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use weida_bridge::cluster::shard_of;
+
+use self::clients::{Client, Step, message, probe_isolation};
+use self::world::{Cluster, Planted, SHARDS, World};
+use crate::codec::QoS;
+
+/// The number of messages of each publisher.
+const MESSAGES: usize = 200;
+
+/// What the clients have seen: for each client and publisher, the messages in their order.
+type View = BTreeMap<(String, String), Vec<String>>;
+
+fn id_on(shard: usize, name: &str) -> String {
+    let mut ids = (0..).map(|number| format!("{name}-{number}"));
+    ids.find(|id| shard_of(id.as_bytes(), SHARDS) == shard)
+        .unwrap()
+}
+
+/// Returns the persistent subscribers, which start first.
+fn subscribers() -> Vec<Client> {
+    let mut clients = Vec::new();
+    for shard in 0..SHARDS {
+        let filters = ["d/#", "s/#"].map(|filter| Step::Subscribe(filter.into()));
+        clients.push(Client::persistent(id_on(shard, "reader"), filters));
+        let share = [Step::Subscribe("$share/w/d/#".into())];
+        clients.push(Client::persistent(id_on(shard, "worker"), share));
+    }
+    clients
+}
+
+fn publishers() -> Vec<Client> {
+    let mut clients = Vec::new();
+    for shard in 0..SHARDS {
+        // It mixes QoS 1 and 2.
+        let steps = (0..MESSAGES).map(|n| {
+            let qos = [QoS::AtLeastOnce, QoS::ExactlyOnce][n / 2 % 2];
+            Step::Publish(message(
+                &format!("d/{shard}"),
+                &format!("{qos:?} {n}"),
+                qos,
+                false,
+            ))
+        });
+        clients.push(Client::persistent(id_on(shard, "writer"), steps));
+        // It retains messages, and later deletes some of them.
+        let steps = (0..MESSAGES).map(|n| {
+            let (topic, payload) = if n % 4 == 3 { (n / 2, "") } else { (n, "on") };
+            let topic = format!("r/{shard}/{topic}");
+            Step::Publish(message(&topic, payload, QoS::AtLeastOnce, true))
+        });
+        clients.push(Client::persistent(id_on(shard, "keeper"), steps));
+        // One publishes to a topic as soon as the other has its SUBACK.
+        let (mut subscribes, mut publishes) = (Vec::new(), Vec::new());
+        for topic in (0..MESSAGES / 8).map(|n| format!("n/{shard}/{n}")) {
+            let (subscribed, published) = (format!("SUB {topic}"), format!("PUB {topic}"));
+            subscribes.extend([Step::Subscribe(topic.clone()), Step::Await(published)]);
+            let publish = message(&topic, "new", QoS::AtLeastOnce, false);
+            publishes.extend([Step::Await(subscribed), Step::Publish(publish)]);
+        }
+        clients.push(Client::persistent(id_on(shard, "newcomer"), subscribes));
+        clients.push(Client::persistent(
+            id_on((shard + 1) % SHARDS, "greeter"),
+            publishes,
+        ));
+        // One comes back with a new client ID after each fault, and the other never does.
+        clients.push(Client::device(format!("s/back{shard}"), true));
+        clients.push(Client::device(format!("s/gone{shard}"), false));
+    }
+    clients
+}
+
+/// Runs all clients to their end, and returns what they have seen or what went wrong.
+async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<View, String> {
+    let world = World::new(seed, planted);
+    let (mut cluster, mut tasks) = (Cluster::start(&world, is_cluster).await, JoinSet::new());
+    let mut start = async |clients: Vec<Client>| {
+        for client in clients {
+            tasks.spawn(client.run(Arc::clone(&world)));
+        }
+        sleep(Duration::from_secs(3)).await;
+    };
+    start(subscribers()).await;
+    start(publishers()).await;
+    for shard in (0..SHARDS).filter(|_| is_cluster) {
+        tasks.spawn(probe_isolation(
+            Arc::clone(&world),
+            shard,
+            id_on(shard, "probe"),
+        ));
+    }
+    let (started, mut faults) = (Instant::now(), Vec::new());
+    while world.state().unfinished > 0 {
+        if started.elapsed() > Duration::from_secs(600) {
+            return Err(format!("the clients are stuck after {faults:?}"));
+        }
+        if is_cluster && faults.len() < 12 {
+            faults.push(cluster.inject_fault().await);
+        }
+        sleep(world.random_time(100..1500)).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    world.state().is_ending = true;
+    sleep(Duration::from_secs(10)).await;
+    for shard in 0..SHARDS {
+        let filters = ["r/#", "s/#"].map(|filter| Step::Subscribe(filter.into()));
+        let client = Client::persistent(id_on(shard, "auditor"), filters);
+        tasks.spawn(client.run(Arc::clone(&world)));
+    }
+    sleep(Duration::from_secs(10)).await;
+    if let Some(ended) = tasks.try_join_next() {
+        ended.unwrap();
+    }
+    cluster.check();
+    println!("seed {seed}: {faults:?}");
+    let state = world.state();
+    match state.violations.first() {
+        Some(violation) => Err(format!("{violation} after {faults:?}")),
+        None => Ok(view(&state.received)),
+    }
+}
+
+/// Removes the differences that MQTT allows from the messages that the clients have `received`.
+fn view(received: &[(String, String, String)]) -> View {
+    let (mut view, mut seen) = (View::new(), BTreeSet::new());
+    for (client, topic, payload) in received {
+        let is_shared = client.starts_with("worker");
+        let client = if is_shared { "workers" } else { client };
+        let messages = view.entry((client.into(), topic.clone())).or_default();
+        if topic.starts_with("s/") {
+            // Only the final status of a device is independent of the faults.
+            *messages = vec![payload.clone()];
+        } else if seen.insert((client, topic, payload)) || payload.starts_with("ExactlyOnce") {
+            messages.push(payload.clone());
+        }
+    }
+    let shared = view
+        .iter_mut()
+        .filter(|((client, _), _)| client == "workers");
+    shared.for_each(|(_, messages)| messages.sort());
+    view
+}
+
+fn simulate(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<View, String> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(Box::pin(run(seed, is_cluster, planted)))
+}
+
+/// Returns the differences between a cluster under faults and the `model`.
+fn check(model: &View, seed: u64, planted: Option<Planted>) -> Vec<String> {
+    let view = match simulate(seed, true, planted) {
+        Ok(view) => view,
+        Err(problem) => return vec![problem],
+    };
+    let keys = BTreeSet::from_iter(model.keys().chain(view.keys()));
+    let describe = |key| {
+        let [expected, found] =
+            [model, &view].map(|view| view.get(key).map_or(&[][..], Vec::as_slice));
+        let same = expected
+            .iter()
+            .zip(found)
+            .take_while(|(a, b)| a == b)
+            .count();
+        let [expected, found] =
+            [expected, found].map(|all| Vec::from_iter(all[same..].iter().take(4)));
+        (expected != found)
+            .then(|| format!("seed {seed}: {key:?} has {found:?} instead of {expected:?}"))
+    };
+    keys.into_iter().filter_map(describe).collect()
+}
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+#[test]
+fn clients_of_a_cluster_under_faults_see_the_same_as_those_of_one_gateway() {
+    let model = simulate(0, false, None).unwrap();
+    let status = |topic: &str| &model[&(id_on(0, "auditor"), topic.to_owned())];
+    assert!(status("s/back0") == &["online"] && status("s/gone0") == &["offline"]);
+    assert_eq!(
+        model[&(id_on(0, "reader"), "d/1".to_owned())].len(),
+        MESSAGES
+    );
+    let first = setting("WEIDA_SEED", 0);
+    let seeds = first..first + setting("WEIDA_SEEDS", 3);
+    let failures = seeds.flat_map(|seed| check(&model, seed, None).into_iter().take(3));
+    let failures = Vec::from_iter(failures.take(12));
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// Asserts that `planted` causes a difference whose description contains `symptom`.
+fn assert_caught(planted: Planted, symptom: &str) {
+    let model = simulate(0, false, None).unwrap();
+    let mut failures = (0..20).flat_map(|seed| check(&model, seed, Some(planted)));
+    assert!(failures.any(|text| text.contains(symptom)));
+}
+
+#[test]
+fn planted_loss_of_stored_messages_is_caught() {
+    assert_caught(Planted::MessagesAreNotSetAside, "\"d/");
+}
+
+#[test]
+fn planted_repetition_at_qos_2_is_caught() {
+    assert_caught(Planted::ReceiverForgetsItsPosition, "has [\"ExactlyOnce");
+}
+
+#[test]
+fn planted_divergence_of_retained_messages_is_caught() {
+    assert_caught(Planted::RetainedAreNotCompared, "\"r/");
+}
+
+#[test]
+fn planted_trust_in_old_filters_is_caught() {
+    assert_caught(Planted::ReaderTrustsOldFilters, "\"n/");
+}
+
+#[test]
+fn planted_late_will_is_caught() {
+    assert_caught(Planted::WillIgnoresTheSilence, "\"s/back");
+}
