@@ -5,21 +5,36 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode, Version};
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin};
 
 use crate::client::{Client, ConnectOptions, message};
 
 pub(crate) struct TestGateway {
     pub(crate) addr: SocketAddr,
     _process: Process,
+    _nats: Option<NatsServer>,
     _data: tempfile::TempDir,
 }
 
 impl TestGateway {
     /// Starts a gateway with `conformance.toml`, overriding only its ports and data directory.
+    /// `WEIDA_SHARDS` makes it a cluster with that many shards.
     pub(crate) async fn start() -> Self {
         let data = tempfile::tempdir().unwrap();
-        let configuration = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance.toml");
+        let mut configuration = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance.toml");
+        let (shards, mut nats) = (std::env::var("WEIDA_SHARDS").ok(), None);
+        if let Some(shards) = &shards {
+            let url = nats
+                .insert(NatsServer::start(NatsVersion::Current).await)
+                .url();
+            let text = std::fs::read_to_string(&configuration).unwrap()
+                + &format!(
+                    "[cluster]\nname = 'c'\nbroker = 'nats'\nreplicas = 1\nshards = {shards}\n\
+                     bind = '127.0.0.1:0'\n[[broker]]\nname = 'nats'\nurl = '{url}'\n"
+                );
+            configuration = data.path().join("cluster.toml");
+            std::fs::write(&configuration, text).unwrap();
+        }
         let process = Process::builder(bin("weida-gateway").unwrap())
             .arg("--config")
             .arg(configuration)
@@ -39,9 +54,15 @@ impl TestGateway {
             .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
             .find(|line| line["msg"] == "listening" && line["listener"] == "mqtt")
             .unwrap_or_else(|| panic!("no listener in {lines:#?}"));
+        let addr = bound["addr"].as_str().unwrap().parse().unwrap();
+        // These IDs are spread over the shards, and each CONNACK waits until its shard runs.
+        for number in (0..64).filter(|_| shards.is_some()) {
+            Client::connect(addr, ConnectOptions::v5(&format!("probe-{number}"))).await;
+        }
         Self {
-            addr: bound["addr"].as_str().unwrap().parse().unwrap(),
+            addr,
             _process: process,
+            _nats: nats,
             _data: data,
         }
     }

@@ -14,7 +14,7 @@ use super::ledger::{Flow, Invariant};
 use super::load::{self, Recorder};
 use super::network::in_own_network;
 use super::plan::{Plan, plans, setting};
-use super::probes::{check_retained, contest_session};
+use super::probes::{check_retained, contest_session, measure_stalls};
 use super::report::{self, Incident};
 
 /// The limit for each step of a recovery.
@@ -182,6 +182,8 @@ impl Run {
             &self.recorder,
         );
         for shard in 0..shards {
+            let stalls = measure_stalls(&self.deployment, shard, &self.plan, self.recorder.clone());
+            self.tasks.spawn(stalls);
             self.tasks.spawn(contest_session(
                 &self.deployment,
                 shard,

@@ -52,6 +52,8 @@ pub(super) struct Observations {
     pub(super) pulses: Vec<Vec<Duration>>,
     /// For each busy device, the times of its PUBACKs, which also depend on other shards and a route.
     pub(super) device_pulses: [Vec<Duration>; BUSY_DEVICES],
+    /// When each request of a client that stayed connected was sent and answered.
+    pub(super) stalls: Vec<(Duration, Duration)>,
     /// For each shard, the source of its monitor.
     pub(super) monitors: Vec<usize>,
     pub(super) samples: Vec<Sample>,

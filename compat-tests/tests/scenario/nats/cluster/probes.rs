@@ -1,4 +1,4 @@
-//! Clients that check a shard's session takeover and retained messages.
+//! Clients that check a shard's session takeover, retained messages and isolation.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,8 +13,11 @@ use super::connection::{Connection, Login, Packet};
 use super::deployment::Deployment;
 use super::ledger::{Invariant, parse};
 use super::load::{Recorder, id_on_shard};
+use super::plan::Plan;
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the shards may take to reconnect and compare their retained messages after a fault.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const TAKEOVER_INTERVAL: Duration = Duration::from_millis(800);
 
 /// Returns a task that keeps moving one session of `shard` from gateway to gateway.
@@ -98,6 +101,61 @@ async fn expect_closed(mut old: Connection, server: SocketAddr, topic: String, r
     recorder.violate(Invariant::OneOwner, &text);
 }
 
+/// Returns a task that measures the stalls of a clean session on `shard` that stays connected.
+///
+/// It keeps subscribing to new filters, and retaining messages to which such sessions on all shards
+/// subscribe. A request counts only if it is answered, because a fault of the client's own gateway
+/// or shard ends its connection.
+pub(super) fn measure_stalls(
+    deployment: &Deployment,
+    shard: usize,
+    plan: &Plan,
+    recorder: Recorder,
+) -> impl Future<Output = ()> + use<> {
+    let login = Login {
+        id: id_on_shard("bystander", shard, plan.shards),
+        source: deployment.balancer.host.address,
+        server: deployment.balancer.mqtt_address(),
+        is_direct: false,
+        is_v5: true,
+        is_clean: true,
+    };
+    let (pace, patience) = (plan.pace, 2 * plan.lease);
+    async move {
+        loop {
+            sleep(TAKEOVER_INTERVAL).await;
+            let Ok(Ok(mut connection)) = timeout(ATTEMPT_TIMEOUT, Connection::open(&login)).await
+            else {
+                continue;
+            };
+            // A new session keeps the number of filters small.
+            for number in 0..1000 {
+                let request = async {
+                    match number {
+                        0 => connection.subscribe(&["bystanders/#".to_owned()]).await?,
+                        _ if number % 2 == 0 => {
+                            connection.subscribe(&[format!("new/{number}")]).await?
+                        }
+                        _ => {
+                            connection
+                                .publish(&format!("bystanders/{shard}"), 2, 1, "x")
+                                .await?
+                        }
+                    }
+                    while matches!(connection.receive().await?, Packet::Publish { .. }) {}
+                    io::Result::Ok(())
+                };
+                let start = recorder.now();
+                let Ok(Ok(())) = timeout(patience, request).await else {
+                    break;
+                };
+                recorder.lock().stalls.push((start, recorder.now()));
+                sleep(pace).await;
+            }
+        }
+    }
+}
+
 /// Subscribes with a new client of `shard`, and checks the retained messages that it receives.
 pub(super) async fn check_retained(
     deployment: &Deployment,
@@ -105,7 +163,7 @@ pub(super) async fn check_retained(
     shards: usize,
     recorder: &Recorder,
 ) {
-    let until = Instant::now() + RECOVERY_TIMEOUT;
+    let (start, expected) = (Instant::now(), recorder.lock().ledger.retained());
     for attempt in 0.. {
         let login = Login {
             id: id_on_shard(&format!("newcomer-{attempt}"), shard, shards),
@@ -115,7 +173,7 @@ pub(super) async fn check_retained(
             is_v5: true,
             is_clean: true,
         };
-        let (expected, mut seen) = (recorder.lock().ledger.retained(), BTreeMap::new());
+        let mut seen = BTreeMap::new();
         let receive = async {
             let mut connection = Connection::open(&login).await?;
             connection.subscribe(&["plant/state/#".to_owned()]).await?;
@@ -131,9 +189,15 @@ pub(super) async fn check_retained(
             }
             io::Result::Ok(())
         };
-        // An old value is a violation at once. A missing one may be due to a handover.
+        // A missing value may be due to a handover.
         let is_complete = matches!(timeout(5 * ATTEMPT_TIMEOUT, receive).await, Ok(Ok(())));
-        if is_complete || Instant::now() > until {
+        let is_current = (expected.iter()).all(|(source, number)| seen.get(source) >= Some(number));
+        let limit = if is_complete {
+            CONVERGENCE_TIMEOUT
+        } else {
+            RECOVERY_TIMEOUT
+        };
+        if is_current || start.elapsed() > limit {
             return recorder
                 .lock()
                 .ledger

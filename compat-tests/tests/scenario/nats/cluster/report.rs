@@ -132,12 +132,15 @@ fn markdown(
         - A shard serves when a client that connects through the balancer gets PUBACKs for messages \
         that the shard must store.\n\
         - A device's PUBACKs also wait for other shards and for the route's stream.\n\
+        - An unaffected client is a clean session that stays connected. Its stall is the longest \
+        wait for the SUBACK of a new filter, or for the PUBACK of a retained message to which all \
+        shards subscribe. Both need JetStream, so they also wait for its elections.\n\
         - The longest pauses include handovers and elections after the repair.\n\
         - The cluster has recovered when all clients are connected and have their PUBACKs, and \
         JetStream's replicas are current.\n\n\
         | | At | Fault | All shards serve | Longest pause of a shard | Longest pause of a device \
-        | Repaired | Recovered | Gateways fenced |\n\
-        | ---: | ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n"
+        | Longest stall of an unaffected client | Repaired | Recovered | Gateways fenced |\n\
+        | ---: | ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n"
     );
     let seconds = |time: Duration| format!("{:.1}", time.as_secs_f64());
     for (index, incident) in incidents.iter().enumerate() {
@@ -152,14 +155,17 @@ fn markdown(
             .map_or(Duration::MAX, |next| next.started);
         let [serving, pause] = incident.outages(next, &seen.pulses, shortest);
         let [_, wait] = incident.outages(next, &seen.device_pulses, shortest);
-        let [serving, pause, wait] =
-            [serving, pause, wait].map(|time| time.map_or_else(|| "-".to_owned(), seconds));
+        let stalls = seen.stalls.iter();
+        let stalls = stalls.filter(|(_, end)| (*started..next).contains(end));
+        let stall = stalls.map(|(start, end)| *end - *start).max();
+        let [serving, pause, wait, stall] =
+            [serving, pause, wait, stall].map(|time| time.map_or_else(|| "-".to_owned(), seconds));
         let [repaired, recovered] =
             [incident.repaired, incident.recovered].map(|time| seconds(time - *started));
         let (number, at) = (index + 1, started.as_secs());
         writeln!(
             text,
-            "| {number} | {at} | {description} | {serving} | {pause} | {wait} | \
+            "| {number} | {at} | {description} | {serving} | {pause} | {wait} | {stall} | \
              {repaired} | {recovered} | {fencings} |"
         )?;
     }
