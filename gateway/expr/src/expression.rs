@@ -58,6 +58,16 @@ impl Expression {
         Ok(Self(Arc::new(compiled)))
     }
 
+    /// Returns the fields of `variable` that the expression names, or `None` if it does not read
+    /// the variable.
+    #[must_use]
+    pub fn fields_of(&self, variable: &str) -> Option<Vec<&str>> {
+        Some(match self.0.reads.field(variable)? {
+            Projection::Whole => Vec::new(),
+            Projection::Fields(fields) => fields.iter().map(|(name, _)| &**name).collect(),
+        })
+    }
+
     /// Returns the expression as it was written.
     #[must_use]
     pub fn as_str(&self) -> &str {

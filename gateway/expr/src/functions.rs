@@ -15,7 +15,7 @@ use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
 use regex::{Regex, RegexBuilder};
 
 use crate::error::{CompileProblem, shorten};
-use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, time};
+use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
 pub(crate) const CHARGE: &str = "@charge";
@@ -51,6 +51,9 @@ fn environment() -> Result<Env, DeclarationError> {
     let mut env = Env::stdlib();
     env.add_extension(extensions::strings)?;
     env.add_extension(extensions::math)?;
+    env.add_extension(extensions::lists)?;
+    env.add_extension(extensions::encoders)?;
+    env.add_extension(library::extension)?;
     env.add_extension(time::extension)?;
     let inserted: [(&str, Function); 3] = [(CHARGE, charge), (REPEAT, repeat), (MATCHES, matches)];
     let arithmetic = ARITHMETIC.map(|(_, name, function)| (name, function));
@@ -106,6 +109,7 @@ pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
             )
             | (true, "replace", 2..=3)
     ) || time::exists(name, is_method, arguments)
+        || library::exists(name, is_method, arguments)
 }
 
 /// Returns the function that replaces an arithmetic operator.

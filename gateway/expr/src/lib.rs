@@ -10,6 +10,7 @@
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `functions` | arithmetic on mixed numbers, compiled patterns and the step limit |
+//! | `library` | functions for binary data and maps |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `scope` | provides the variables of one message |
@@ -23,6 +24,8 @@ mod expression;
 mod functions;
 #[doc(hidden)]
 pub mod fuzzing;
+mod library;
+mod lookup;
 mod output;
 mod pipeline;
 mod response;
@@ -34,11 +37,12 @@ mod time;
 
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
+pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use response::OutcomeExpression;
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 9] = [
+const VARIABLES: [&str; 10] = [
     "json",
     "cbor",
     "payload",
@@ -48,6 +52,7 @@ const VARIABLES: [&str; 9] = [
     "content_type",
     "principal",
     "received_at",
+    "lookup",
 ];
 
 /// Maximum length of an expression, in bytes.

@@ -8,7 +8,7 @@ use weida_bridge::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected}
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
 use crate::scope::Scope;
-use crate::{Expression, output};
+use crate::{Expression, Lookup, output};
 
 /// The headers that describe how a payload is encoded. They are wrong after a transform.
 const ENCODING_HEADERS: [&str; 6] = [
@@ -33,6 +33,8 @@ pub struct Expressions {
     pub headers: Vec<(String, Expression)>,
     /// The new payload.
     pub transform: Option<Expression>,
+    /// The value of the variable `lookup`.
+    pub lookup: Option<Lookup>,
 }
 
 /// The expressions of a route, prepared so that they decode a payload at most once.
@@ -94,6 +96,7 @@ impl Pipeline {
             ordering_key,
             headers,
             transform,
+            ..
         } = &expressions;
         let all = when
             .iter()
@@ -117,14 +120,26 @@ impl Pipeline {
     /// Returns whether an expression reads or replaces the payload, which then cannot be streamed.
     #[must_use]
     pub fn needs_payload(&self) -> bool {
-        let is_read = |variable| self.reads.field(variable).is_some();
+        let is_read = |variable| self.reads(variable);
         self.expressions.transform.is_some() || ["json", "cbor", "payload"].into_iter().any(is_read)
     }
 
-    /// Returns whether an expression reads the arrival time.
+    /// Returns whether an expression reads this variable.
     #[must_use]
-    pub fn reads_arrival(&self) -> bool {
-        self.reads.field("received_at").is_some()
+    pub fn reads(&self, variable: &str) -> bool {
+        self.reads.field(variable).is_some()
+    }
+
+    fn run<'a, 's>(
+        &'a self,
+        envelope: &'a Envelope,
+        steps: Option<&'s mut Vec<Step>>,
+    ) -> Run<'a, 's> {
+        Run {
+            scope: Scope::new(envelope, &self.reads, self.expressions.lookup.as_ref()),
+            is_deletion: is_deletion(envelope),
+            steps,
+        }
     }
 
     /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
@@ -145,13 +160,10 @@ impl Pipeline {
             ordering_key,
             headers,
             transform,
+            ..
         } = &self.expressions;
-        let is_deletion = is_deletion(envelope);
-        let mut run = Run {
-            scope: Scope::new(envelope, &self.reads),
-            is_deletion,
-            steps,
-        };
+        let mut run = self.run(envelope, steps);
+        let is_deletion = run.is_deletion;
         if let Some(when) = when
             && run.step(&"when", when, output::condition)? == Some(false)
         {
@@ -204,9 +216,8 @@ impl Pipeline {
 impl NameEvaluator for Pipeline {
     fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected> {
         let mut run = Run {
-            scope: Scope::new(envelope, &self.reads),
             is_deletion: false,
-            steps: None,
+            ..self.run(envelope, None)
         };
         let mut values = envelope.name_values.clone();
         match run.name_values("to", &self.expressions.destination, &mut values) {

@@ -12,7 +12,7 @@ use cel::common::ast::{
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library};
 
 /// The variable in which the macros of CEL collect their result.
 const ACCUMULATOR: &str = "@result";
@@ -142,11 +142,19 @@ impl<'a> Rewriter<'a> {
             Expr::Ident(_) | Expr::List(_) | Expr::Literal(_) | Expr::Map(_) | Expr::Select(_) => {}
         }
         let mut summary = Summary::leaf(size, Origin::Constant);
-        for child in children(&mut tree.expr) {
+        // A search in a table costs only what it finds.
+        let table = searched_table(&tree.expr);
+        for (index, child) in children(&mut tree.expr).into_iter().enumerate() {
+            if table == Some(index) {
+                continue;
+            }
             summary = summary.and(self.visit(child, depth + 1)?);
             if let Some(factor) = metered {
                 wrap(child, functions::CHARGE, factor);
             }
+        }
+        if table.is_some() && !self.locals.is_empty() {
+            wrap(tree, functions::CHARGE, 1);
         }
         Ok(summary)
     }
@@ -202,7 +210,7 @@ impl<'a> Rewriter<'a> {
     /// or output can be that multiple of its operands.
     fn rewrite_call(&mut self, id: u64, call: &mut CallExpr) -> Result<Option<u64>, CompileError> {
         if let Some(Expr::Ident(namespace)) = call.target.as_ref().map(|target| &target.expr)
-            && ["math", "optional"].contains(&namespace.as_str())
+            && ["math", "optional", "base64", "hex"].contains(&namespace.as_str())
             && self.locals.iter().all(|(local, _)| local != namespace)
         {
             call.func_name = format!("{namespace}.{}", call.func_name);
@@ -226,7 +234,7 @@ impl<'a> Rewriter<'a> {
             | ("join" | "indexOf" | "lastIndexOf", [argument, ..]) => {
                 return Ok(Some(literal(argument)?.len().max(1) as u64));
             }
-            ("format", _) => return Ok(Some(2)),
+            ("format" | "base64.encode" | "hex.encode", _) => return Ok(Some(2)),
             // Every byte can become a value.
             ("split", _) => return Ok(Some(BYTES_PER_STEP as u64)),
             ("matches", [.., argument]) => {
@@ -324,6 +332,18 @@ fn variable_path(mut tree: &IdedExpr) -> Option<(u64, &str, usize)> {
     None
 }
 
+/// For `lookup.a[key]` and `key in lookup.a`, returns which operand is the table.
+fn searched_table(expr: &Expr) -> Option<usize> {
+    let Expr::Call(call) = expr else { return None };
+    let index = match call.func_name.as_str() {
+        operators::INDEX | operators::OPT_INDEX => 0,
+        operators::IN => 1,
+        _ => return None,
+    };
+    let (_, name, length) = variable_path(call.args.get(index)?)?;
+    (name == "lookup" && length < MAX_EXPRESSION_DEPTH).then_some(index)
+}
+
 /// Replaces `tree` with `function(tree, factor)`.
 fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
     let factor = IdedExpr {
@@ -375,6 +395,7 @@ fn payload_used_as_text(call: &CallExpr) -> Option<u64> {
         operators::EQUALS | operators::NOT_EQUALS | operators::ADD => call.args.iter().any(is_text),
         operators::IN => call.args.iter().any(is_list_of_text),
         "int" | "uint" | "double" | "bool" | "matches" => true,
+        name if library::is_bytes_method(name, call.args.len()) => false,
         name => call.target.is_some() && !["size", "orValue"].contains(&name),
     };
     expects_text.then_some(payload.id)

@@ -12,13 +12,14 @@ use weida_bridge::{Envelope, Principal};
 use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
-use crate::{Expression, time};
+use crate::{Expression, Lookup, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
     envelope: &'a Envelope,
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
+    lookup: Option<&'a Lookup>,
     json: OnceLock<Document>,
     cbor: OnceLock<Document>,
     segments: OnceLock<CelList<'static>>,
@@ -26,10 +27,15 @@ pub(crate) struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    pub(crate) const fn new(envelope: &'a Envelope, reads: &'a Projection) -> Self {
+    pub(crate) const fn new(
+        envelope: &'a Envelope,
+        reads: &'a Projection,
+        lookup: Option<&'a Lookup>,
+    ) -> Self {
         Self {
             envelope,
             reads,
+            lookup,
             json: OnceLock::new(),
             cbor: OnceLock::new(),
             segments: OnceLock::new(),
@@ -129,6 +135,7 @@ impl VariableResolver for Resolver<'_, '_> {
             "headers" => CowVal::Borrowed(scope.headers.get_or_init(|| scope.headers())),
             "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
             "principal" => CowVal::owned(CelString::from(scope.principal())),
+            "lookup" => CowVal::Borrowed(&*scope.lookup?.0),
             "received_at" => CowVal::owned(time::from_nanos(envelope.arrival_nanos())),
             _ => {
                 let index: usize = name.strip_prefix('@')?.parse().ok()?;

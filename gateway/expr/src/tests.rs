@@ -1,5 +1,7 @@
 //! Tests of expressions, through the public interface.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -7,7 +9,9 @@ use tokio::time::Instant;
 use weida_bridge::message::names::syntax::MQTT;
 use weida_bridge::{Envelope, Topic};
 
-use crate::{CompileProblem, EvalProblem, Expression, Expressions, Pipeline, Verdict, fuzzing};
+use crate::{
+    CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Verdict, fuzzing,
+};
 
 fn message(payload: impl AsRef<[u8]>) -> Envelope {
     let payload = Bytes::copy_from_slice(payload.as_ref());
@@ -22,6 +26,15 @@ fn compile(text: &str) -> Expression {
     Expression::compile(text).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
+fn sites() -> Lookup {
+    static SITES: LazyLock<Lookup> = LazyLock::new(|| {
+        let sites = (0..1000).map(|id| (id.to_string(), format!("site-{id}").into()));
+        let sites: serde_json::Map<_, _> = sites.collect();
+        Lookup::new(&serde_json::json!({ "sites": sites })).unwrap()
+    });
+    SITES.clone()
+}
+
 fn transform_to(
     content_type: Option<&str>,
     text: &str,
@@ -29,6 +42,7 @@ fn transform_to(
 ) -> Result<Envelope, EvalProblem> {
     let expressions = Expressions {
         transform: Some(compile(text)),
+        lookup: Some(sites()),
         ..Expressions::default()
     };
     let pipeline = Pipeline::new(expressions, content_type, 1 << 20).unwrap();
@@ -157,6 +171,49 @@ fn times_convert_and_compute() {
     ] {
         assert_eq!(eval(text, payload), expected, "{text}");
     }
+}
+
+#[test]
+fn binary_data_maps_and_lists_have_functions() {
+    let payload = r#"{"hex":"FF38 ","data":"QapmZg==","a":{"x":1,"y":2},"l":[[3,1],[2]]}"#;
+    for (text, expected) in [
+        ("hex.decode(json.hex.trim()).readIntBE(0, 2)", "-200"),
+        ("hex.decode(json.hex.trim()).readUIntLE(0, 2)", "14591"),
+        (
+            "hex.decode('00ffffffffffffffff').readUIntBE(1, 8)",
+            "18446744073709551615",
+        ),
+        ("hex.decode('feffffffffffffff').readIntLE(0, 8)", "-2"),
+        ("base64.decode(json.data).readFloatBE(0)", "21.3"),
+        ("hex.decode('000000000000f83f').readDoubleLE(0)", "1.5"),
+        (
+            "hex.encode(payload.slice(0, 2)) + base64.encode(b'hi')",
+            "7b22aGk=",
+        ),
+        ("payload.readUIntBE(0, 1)", "123"),
+        ("payload.readIntBE(1000, 1)", "the index is out of bounds"),
+        ("payload.slice(-1, 2)", "the index is out of bounds"),
+        (
+            "payload.readIntLE(0, 9)",
+            "`readInt` failed: the size must be 1 to 8 bytes",
+        ),
+        ("json.a.merge({'y': 3, 'z': 4})", r#"{"x":1,"y":3,"z":4}"#),
+        ("json.l.flatten().sort().reverse().slice(0, 2)", "[3,2]"),
+        ("json.l.sortBy(v, size(v))", "[[2],[3,1]]"),
+    ] {
+        assert_eq!(eval(text, payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn lookup_in_a_loop_costs_only_what_it_finds() {
+    assert_eq!(eval("lookup.sites[segments[1]]", ""), "site-7");
+    assert_eq!(eval("lookup.sites[?topic].orValue('none')", ""), "none");
+    let ids = format!("[{}\"x\"]", "\"7\",".repeat(10_000));
+    let text = "size(json.filter(id, id in lookup.sites).map(id, lookup.sites[id]))";
+    assert_eq!(eval(text, &ids), "10000");
+    let copies = transform_to(None, "json.map(id, lookup.sites)", ids.as_bytes());
+    assert_eq!(copies.err(), Some(EvalProblem::TooExpensive));
 }
 
 #[test]
@@ -447,6 +504,11 @@ fn expression_text() -> impl Strategy<Value = String> {
         "duration(A)",
         "(A).getDayOfYear('-23:59')",
         "(A).unixNanos()",
+        "(A).slice(0, B)",
+        "(A).readIntLE(B, B)",
+        "(A).merge(B)",
+        "[A, B, A].sort()",
+        "hex.decode(A)",
         "math.abs(A)",
         "math.least(A, B)",
         "math.bitShiftLeft(A, B)",

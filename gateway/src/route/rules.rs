@@ -182,7 +182,7 @@ fn evaluate<'a>(
         let reason = "the payload was being streamed when a reload added expressions that read it";
         return Err((Outcome::Dropped(DropCause::BadPayload), reason.into()));
     }
-    if pipeline.reads_arrival() {
+    if pipeline.reads("received_at") {
         // A replay then computes the same time, to the nanosecond.
         envelope.pin_arrival();
     }

@@ -286,3 +286,22 @@ fn diagnostics_point_into_the_expression() {
         );
     }
 }
+
+/// Returns the errors of a route with these keys.
+fn errors(keys: &str) -> String {
+    let loaded = load_with(&format!("{BROKERS}{keys}"), &[]);
+    loaded.err().unwrap().to_text(false)
+}
+
+#[test]
+fn lookup_table_gives_names_and_payloads() {
+    let to = "to = { broker = 'b', topic = 'x/{lookup.lines[segments[1]].site}' }";
+    let keys = "transform = 'json * lookup.lines[segments[1]].scale'";
+    let table = "lookup.lines = { 7 = { site = 'ulm', scale = 0.5 } }";
+    let route = route(&format!("{to}\n{keys}\n{table}"));
+    let mut envelope = message(&route, "plant/7", "43");
+    assert_eq!(apply(&route, &[], &mut envelope).unwrap(), "x/ulm");
+    assert_eq!(envelope.payload, "21.5");
+    let misspelled = errors(&format!("{to}\nlookup.line = {{}}"));
+    assert!(misspelled.contains("no `lookup.lines`"), "{misspelled}");
+}

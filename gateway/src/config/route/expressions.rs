@@ -7,9 +7,10 @@ use serde::Deserialize;
 use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
 use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
-    CompileError, CompileProblem, Expression, Expressions, OutcomeExpression, Pipeline,
+    CompileError, CompileProblem, Expression, Expressions, Lookup, OutcomeExpression, Pipeline,
 };
 
+use super::RouteOptions;
 use super::guarantee::RouteDraft;
 
 /// The key that `when` has replaced.
@@ -79,7 +80,7 @@ pub(super) fn compile_route(
     check_replaced_headers(draft, destination, out);
     check_withheld_headers(draft, destination, ordering_key, out);
     let mut compile_key =
-        |key: &str, text: Option<&String>| compile(text?, section.value(key), out);
+        |key: &str, text: Option<&String>| compile(text?, options, section.value(key), out);
     let when = compile_key("when", options.when.as_ref());
     let transform = compile_key("transform", options.transform.as_ref());
     let headers = options.headers.compute.iter().filter_map(|(name, text)| {
@@ -96,7 +97,7 @@ pub(super) fn compile_route(
     let mut compile_template = |template: Option<&Template>, location: Location| {
         let texts = template.into_iter().flat_map(Template::expressions);
         texts
-            .filter_map(|text| compile(text, location.clone(), out))
+            .filter_map(|text| compile(text, options, location.clone(), out))
             .collect()
     };
     let expressions = Expressions {
@@ -108,12 +109,24 @@ pub(super) fn compile_route(
         ordering_key: compile_template(ordering_key, section.value("ordering_key")),
         headers,
         transform,
+        lookup: lookup(draft, out),
     };
     Pipeline::new(
         expressions,
         options.headers.content_type.as_deref(),
         max_message_bytes,
     )
+}
+
+fn lookup(draft: &RouteDraft, out: &mut Diagnostics) -> Option<Lookup> {
+    let tables = draft.options.lookup.clone().into_iter().collect();
+    let report = |error| {
+        report!(out, error "E058" at draft.section.key("lookup"), "invalid `lookup`: {error}";
+            help: "use a smaller table");
+    };
+    Lookup::new(&serde_json::Value::Object(tables))
+        .map_err(report)
+        .ok()
 }
 
 /// Reports each `{meta.NAME}` of the destination whose header the route replaces or removes.
@@ -225,9 +238,36 @@ pub(super) fn compile_outcome(
     None
 }
 
-fn compile(text: &str, location: Location, out: &mut Diagnostics) -> Option<Expression> {
+/// Reports the variables that an expression reads although the route does not define them.
+fn check_variables(
+    expression: &Expression,
+    options: &RouteOptions,
+    location: &Location,
+    out: &mut Diagnostics,
+) {
+    let Some(names) = expression.fields_of("lookup") else {
+        return;
+    };
+    let unknown = names
+        .into_iter()
+        .find(|name| !options.lookup.contains_key(*name));
+    if let Some(name) = unknown.or_else(|| options.lookup.is_empty().then_some("NAME")) {
+        report!(out, error "E058" at location.clone(), "the route has no `lookup.{name}`";
+            help: "add it to the route, as in `lookup.{name} = {{ key = \"value\" }}`");
+    }
+}
+
+fn compile(
+    text: &str,
+    options: &RouteOptions,
+    location: Location,
+    out: &mut Diagnostics,
+) -> Option<Expression> {
     let error = match Expression::compile(text) {
-        Ok(expression) => return Some(expression),
+        Ok(expression) => {
+            check_variables(&expression, options, &location, out);
+            return Some(expression);
+        }
         Err(error) => error,
     };
     let help = error.problem.help();

@@ -41,6 +41,8 @@ pub struct RouteOptions {
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.
     pub transform: Option<String>,
+    /// Tables and other values that the route's expressions read as `lookup.NAME`.
+    pub lookup: BTreeMap<String, serde_json::Value>,
     /// Changes to a message's headers.
     pub headers: HeaderChanges,
     /// The policy for a message that has no subscriber, queue or endpoint at the destination. By

@@ -10,7 +10,7 @@ use super::{NameError, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
 
 /// A placeholder is an expression if it contains one of these variables.
-const EXPRESSION_VARIABLES: [&str; 8] = [
+const EXPRESSION_VARIABLES: [&str; 9] = [
     "json",
     "cbor",
     "payload",
@@ -19,6 +19,7 @@ const EXPRESSION_VARIABLES: [&str; 8] = [
     "content_type",
     "principal",
     "received_at",
+    "lookup",
 ];
 
 /// A parsed name template in the destination's syntax.

@@ -1,0 +1,155 @@
+//! Functions for binary data and maps, for which CEL has no extension.
+//!
+//! The names of those that read numbers are the ones of `Buffer` in Node.js.
+
+use cel::common::functions::Function;
+use cel::common::types::{
+    BYTES_TYPE, CelBytes, CelDouble, CelInt, CelMap, CelString, CelUInt, INT_TYPE, MAP_TYPE,
+    STRING_TYPE,
+};
+use cel::common::value::{CowVal, Val};
+use cel::{DeclarationError, Env, ExecutionError};
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
+
+type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
+
+const BIG: bool = true;
+const LITTLE: bool = false;
+
+/// The methods of bytes, each with the number of its integer arguments.
+const BYTES_METHODS: [(&str, usize, Function); 9] = [
+    ("slice", 2, slice),
+    ("readIntBE", 2, read_int::<BIG, true>),
+    ("readIntLE", 2, read_int::<LITTLE, true>),
+    ("readUIntBE", 2, read_int::<BIG, false>),
+    ("readUIntLE", 2, read_int::<LITTLE, false>),
+    ("readFloatBE", 1, read_float::<BIG, 4>),
+    ("readFloatLE", 1, read_float::<LITTLE, 4>),
+    ("readDoubleBE", 1, read_float::<BIG, 8>),
+    ("readDoubleLE", 1, read_float::<LITTLE, 8>),
+];
+
+pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
+    for (name, arguments, function) in BYTES_METHODS {
+        let arguments = (0..arguments).map(|_| INT_TYPE).collect();
+        env.add_member_overload(name, "bytes", BYTES_TYPE, arguments, function)?;
+    }
+    env.add_overload("hex.encode", "bytes", vec![BYTES_TYPE], hex_encode)?;
+    env.add_overload("hex.decode", "string", vec![STRING_TYPE], hex_decode)?;
+    env.add_member_overload("merge", "map", MAP_TYPE, vec![MAP_TYPE], merge)
+}
+
+/// Returns whether this is a function of this module, or an allowed one of CEL's extensions for
+/// lists and encoders. `distinct` and `lists.range` have no linear cost.
+pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
+    match (is_method, name, arguments) {
+        (false, "base64.encode" | "base64.decode" | "hex.encode" | "hex.decode", 1)
+        | (true, "flatten" | "reverse" | "sort", 0)
+        | (true, "merge", 1) => true,
+        _ => is_method && is_bytes_method(name, arguments),
+    }
+}
+
+pub(crate) fn is_bytes_method(name: &str, arguments: usize) -> bool {
+    let mut methods = BYTES_METHODS.iter();
+    methods.any(|(known, count, _)| (*known, *count) == (name, arguments))
+}
+
+/// Converts a 32-bit float to the double with the same digits, so that 21.3 does not become
+/// 21.299999237060547.
+pub(crate) fn widen(number: f32) -> CelDouble {
+    let double = number.to_string().parse();
+    double.unwrap_or_else(|_| f64::from(number)).into()
+}
+
+/// Returns an `int`, or a `uint` if the number is too large for that.
+pub(crate) fn unsigned(number: u64) -> Box<dyn Val> {
+    match i64::try_from(number) {
+        Ok(number) => Box::new(CelInt::from(number)),
+        Err(_) => Box::new(CelUInt::from(number)),
+    }
+}
+
+fn bytes<'a>(args: &'a [CowVal<'_, '_>]) -> &'a [u8] {
+    let bytes = args[0].downcast_ref::<CelBytes<'_>>();
+    bytes.map_or(&[][..], |bytes| bytes.inner())
+}
+
+/// Returns an integer argument. A negative one is out of bounds.
+fn position(args: &[CowVal<'_, '_>], index: usize) -> usize {
+    let number = args[index].downcast_ref::<CelInt>();
+    let number = number.and_then(|number| usize::try_from(*number.inner()).ok());
+    number.unwrap_or(usize::MAX)
+}
+
+fn out_of_bounds() -> ExecutionError {
+    ExecutionError::IndexOutOfBounds(cel::Value::Null)
+}
+
+fn slice<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let part = bytes(&args).get(position(&args, 1)..position(&args, 2));
+    let part = part.ok_or_else(out_of_bounds)?;
+    Ok(CowVal::owned(CelBytes::from(part.to_vec())))
+}
+
+/// Reads `size` bytes at the offset that the first argument gives.
+fn read(args: &[CowVal<'_, '_>], size: usize, is_big_endian: bool) -> Result<u64, ExecutionError> {
+    if !(1..=8).contains(&size) {
+        return Err(ExecutionError::function_error(
+            "readInt",
+            "the size must be 1 to 8 bytes",
+        ));
+    }
+    let rest = bytes(args).get(position(args, 1)..);
+    let field = rest.and_then(|rest| rest.get(..size));
+    let field = field.ok_or_else(out_of_bounds)?.iter();
+    let append = |number: u64, byte: &u8| (number << 8) | u64::from(*byte);
+    Ok(match is_big_endian {
+        true => field.fold(0, append),
+        false => field.rfold(0, append),
+    })
+}
+
+fn read_int<'b, 'v, const IS_BIG_ENDIAN: bool, const IS_SIGNED: bool>(
+    args: Vec<CowVal<'b, 'v>>,
+) -> CallResult<'b, 'v> {
+    let size = position(&args, 2);
+    let bits = read(&args, size, IS_BIG_ENDIAN)?;
+    let unused = 64 - 8 * size;
+    Ok(match IS_SIGNED {
+        true => CowVal::owned(CelInt::from((bits << unused).cast_signed() >> unused)),
+        false => CowVal::Owned(unsigned(bits)),
+    })
+}
+
+fn read_float<'b, 'v, const IS_BIG_ENDIAN: bool, const SIZE: usize>(
+    args: Vec<CowVal<'b, 'v>>,
+) -> CallResult<'b, 'v> {
+    let bits = read(&args, SIZE, IS_BIG_ENDIAN)?;
+    Ok(CowVal::owned(match SIZE {
+        4 => widen(f32::from_bits(bits as u32)),
+        _ => f64::from_bits(bits).into(),
+    }))
+}
+
+fn hex_encode<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    Ok(CowVal::owned(CelString::from(HEX.encode(bytes(&args)))))
+}
+
+fn hex_decode<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let text = args[0].downcast_ref::<CelString<'_>>();
+    match HEX.decode(text.map_or("", |text| text.inner()).as_bytes()) {
+        Ok(bytes) => Ok(CowVal::owned(CelBytes::from(bytes))),
+        Err(error) => Err(ExecutionError::function_error("hex.decode", error)),
+    }
+}
+
+fn merge<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let maps = args
+        .iter()
+        .filter_map(|map| map.downcast_ref::<CelMap<'v>>());
+    let fields = maps.flat_map(|map| map.inner());
+    let fields = fields.map(|(key, value)| (key.clone(), value.clone_as_boxed()));
+    let fields: std::collections::HashMap<_, _> = fields.collect();
+    Ok(CowVal::owned(CelMap::from(fields)))
+}
