@@ -49,6 +49,9 @@ pub enum CompileProblem {
     /// `payload` is used like a string.
     #[error("`payload` holds bytes, not text")]
     PayloadIsBytes,
+    /// An operation fails for every message. Contains the reason.
+    #[error("it can never work: {0}")]
+    AlwaysFails(String),
     /// The pattern of `matches` is invalid.
     #[error("invalid regular expression: {0}")]
     Pattern(String),
@@ -84,6 +87,10 @@ impl CompileProblem {
             }
             Self::HiddenVariable(_) => "rename the loop variable",
             Self::PayloadIsBytes => "write `string(payload)`",
+            Self::AlwaysFails(_) => {
+                "check the types, and convert a value with `int()`, `double()`, `string()` or \
+                 `timestamp()`"
+            }
             Self::Pattern(_) => "use a raw string for backslashes, as in r\"^\\d+$\"",
             Self::NestedLoop => {
                 "an inner loop may only visit a list literal, or a part of the outer loop's element"

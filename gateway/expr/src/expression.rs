@@ -10,6 +10,7 @@ use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
 use crate::rewrite::{Rewriter, children};
+use crate::types::{self, Types};
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
 
 /// The stack size of the parser's thread. The parser recurses once per operator of a chain.
@@ -26,14 +27,16 @@ pub(crate) struct Compiled {
     pub(crate) patterns: Vec<Pattern>,
     /// The variables that the expression reads, and their fields.
     pub(crate) reads: Projection,
+    /// The types that the result can have.
+    types: Types,
 }
 
 impl Expression {
     /// Parses and validates an expression. This blocks while a helper thread runs the parser.
     ///
     /// # Errors
-    /// Fails if `text` is not CEL, uses an unknown variable or function, or has a cost that grows
-    /// faster than the size of the message.
+    /// Fails if `text` is not CEL, uses an unknown variable or function, fails for every message,
+    /// or has a cost that grows faster than the size of the message.
     pub fn compile(text: &str) -> Result<Self, CompileError> {
         Self::compile_with(text, &crate::VARIABLES)
     }
@@ -56,6 +59,22 @@ impl Expression {
         });
         let compiled = compiled.ok_or_else(|| error(CompileProblem::ParserFailed))??;
         Ok(Self(Arc::new(compiled)))
+    }
+
+    /// Returns the expression if its result can have one of these types.
+    ///
+    /// # Errors
+    /// Fails if it cannot.
+    pub fn returning(self, expected: Types) -> Result<Self, CompileError> {
+        let found = self.0.types;
+        let reason = || format!("the result is {found}; expected {expected}");
+        match found.overlaps(expected) {
+            true => Ok(self),
+            false => Err(CompileError {
+                span: 0..self.as_str().len(),
+                problem: CompileProblem::AlwaysFails(reason()),
+            }),
+        }
     }
 
     /// Returns the fields of `variable` that the expression names, or `None` if it does not read
@@ -96,7 +115,10 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let mut reads = Projection::default();
     collect_reads(&mut tree, &mut reads);
     let patterns = Rewriter::run(&mut tree, &source, variables)?;
+    let types = types::check(&tree);
+    let types = types.map_err(|(id, problem)| Rewriter::error_in(&source, id, problem))?;
     Ok(Compiled {
+        types,
         text: text.into(),
         tree,
         patterns,

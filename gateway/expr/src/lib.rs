@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
+//! | `types` | rejects operations that fail for every message |
 //! | `functions` | arithmetic on mixed numbers, compiled patterns and the step limit |
 //! | `library` | functions for binary data and maps |
 //! | `time` | conversions of timestamps that CEL lacks |
@@ -34,12 +35,14 @@ mod scope;
 #[cfg(test)]
 mod tests;
 mod time;
+mod types;
 
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use response::OutcomeExpression;
+pub use types::Types;
 
 /// The variables that an expression can read.
 const VARIABLES: [&str; 10] = [

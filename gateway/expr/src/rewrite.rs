@@ -97,8 +97,13 @@ impl<'a> Rewriter<'a> {
     }
 
     fn error(&self, id: u64, problem: CompileProblem) -> CompileError {
-        let text = &self.source.source;
-        let (first, last) = self.source.offset_for(id).unwrap_or_default();
+        Self::error_in(self.source, id, problem)
+    }
+
+    /// Returns the error for the node `id`.
+    pub(crate) fn error_in(source: &SourceInfo, id: u64, problem: CompileProblem) -> CompileError {
+        let text = &source.source;
+        let (first, last) = source.offset_for(id).unwrap_or_default();
         let mut start = text.floor_char_boundary(first as usize);
         let mut end = text
             .ceil_char_boundary((last as usize).saturating_add(1))

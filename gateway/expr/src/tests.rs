@@ -10,7 +10,7 @@ use weida_bridge::message::names::syntax::MQTT;
 use weida_bridge::{Envelope, Topic};
 
 use crate::{
-    CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Verdict, fuzzing,
+    CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types, Verdict, fuzzing,
 };
 
 fn message(payload: impl AsRef<[u8]>) -> Envelope {
@@ -348,6 +348,68 @@ fn compile_errors_point_at_their_cause() {
         Expression::compile(&loops).unwrap_err().problem,
         CompileProblem::TooExpensive
     );
+}
+
+#[test]
+fn expressions_that_can_never_work_are_rejected() {
+    for (text, expected) in [
+        ("payload.temp", "bytes have no fields"),
+        ("payload.?temp", "bytes have no fields"),
+        (
+            "payload['temp']",
+            "`[_]` does not apply to bytes and string",
+        ),
+        (
+            "json + {}",
+            "`+` does not apply to maps; write `a.merge(b)`",
+        ),
+        ("topic.level", "string has no fields"),
+        (
+            "segments[1] > 3",
+            "`>` does not apply to string and a number",
+        ),
+        ("headers['n'] == 3", "string never equals a number"),
+        (
+            "'t=' + size(payload)",
+            "`+` does not apply to string and a number",
+        ),
+        (
+            "json.time.getHours()",
+            "`getHours` does not apply to a JSON value",
+        ),
+        (
+            "received_at > json.time",
+            "`>` does not apply to timestamp and a JSON value",
+        ),
+        ("json.?a > 1", "`>` does not apply to optional and a number"),
+        ("'a' in topic", "`in` does not apply to string and string"),
+        ("json.on && topic", "expected bool, found string"),
+        ("topic.map(c, c)", "expected list or map, found string"),
+        ("json.l.map(v, {'a': [topic - 1]})", "`-` does not apply"),
+        ("duration('min')", "`duration` failed"),
+    ] {
+        let error = Expression::compile(text).unwrap_err().to_string();
+        let expected = format!("it can never work: {expected}");
+        assert!(error.starts_with(&expected), "{text}: {error}");
+    }
+    for text in ["json.a + 1", "topic", "json.l.filter(v, v > 1)", "json.?a"] {
+        assert!(compile(text).returning(Types::BOOL).is_err(), "{text}");
+    }
+    for text in [
+        "json.a",
+        "cbor.a.readIntBE(0, 1) == 1",
+        "json.?a.orValue(0)",
+        "json.?a.b.orValue(0) > 1",
+        "json.?a.optMap(a, a).orValue('') == 1",
+        "json.l.exists_one(v, v)",
+        "json.l.map(v, v)[0]",
+        "math.least(json.l) < 1",
+        "type(json.a) == int || headers.a != null",
+        "(json.a ? json : {'a': b''}).a == payload",
+        "topic.substring(size(topic) / 2).split('/')[json.n] == '%d'.format([1])",
+    ] {
+        compile(text).returning(Types::BOOL).unwrap();
+    }
 }
 
 #[test]

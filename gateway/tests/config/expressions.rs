@@ -305,3 +305,15 @@ fn lookup_table_gives_names_and_payloads() {
     let misspelled = errors(&format!("{to}\nlookup.line = {{}}"));
     assert!(misspelled.contains("no `lookup.lines`"), "{misspelled}");
 }
+
+#[test]
+fn result_of_the_wrong_type_is_a_configuration_error() {
+    for keys in [
+        "to.broker = 'b'\nwhen = 'json.temp + 1'",
+        "to.broker = 'b'\nheaders.compute.raw = 'payload'",
+        "to = { broker = 'b', topic = 'x/{segments}' }",
+    ] {
+        let errors = errors(keys);
+        assert!(errors.contains("can never work: the result is"), "{errors}");
+    }
+}

@@ -8,6 +8,7 @@ use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
 use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, OutcomeExpression, Pipeline,
+    Types,
 };
 
 use super::RouteOptions;
@@ -79,10 +80,11 @@ pub(super) fn compile_route(
     }
     check_replaced_headers(draft, destination, out);
     check_withheld_headers(draft, destination, ordering_key, out);
-    let mut compile_key =
-        |key: &str, text: Option<&String>| compile(text?, options, section.value(key), out);
-    let when = compile_key("when", options.when.as_ref());
-    let transform = compile_key("transform", options.transform.as_ref());
+    let mut compile_key = |key: &str, text: Option<&String>, result| {
+        compile(text?, result, options, section.value(key), out)
+    };
+    let when = compile_key("when", options.when.as_ref(), Types::BOOL);
+    let transform = compile_key("transform", options.transform.as_ref(), Types::ANY);
     let headers = options.headers.compute.iter().filter_map(|(name, text)| {
         let key = format!("headers.compute.{name}");
         // A path cannot address a header whose name contains a dot.
@@ -91,13 +93,13 @@ pub(super) fn compile_route(
         } else {
             "headers.compute"
         };
-        Some((name.clone(), compile_key(key, Some(text))?))
+        Some((name.clone(), compile_key(key, Some(text), Types::TEXT)?))
     });
     let headers = headers.collect();
     let mut compile_template = |template: Option<&Template>, location: Location| {
         let texts = template.into_iter().flat_map(Template::expressions);
         texts
-            .filter_map(|text| compile(text, options, location.clone(), out))
+            .filter_map(|text| compile(text, Types::TEXT, options, location.clone(), out))
             .collect()
     };
     let expressions = Expressions {
@@ -259,11 +261,12 @@ fn check_variables(
 
 fn compile(
     text: &str,
+    result: Types,
     options: &RouteOptions,
     location: Location,
     out: &mut Diagnostics,
 ) -> Option<Expression> {
-    let error = match Expression::compile(text) {
+    let error = match Expression::compile(text).and_then(|compiled| compiled.returning(result)) {
         Ok(expression) => {
             check_variables(&expression, options, &location, out);
             return Some(expression);
