@@ -104,7 +104,7 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
     Err(invalid("CBOR", payload, &reason))
 }
 
-fn invalid(format: &'static str, payload: &[u8], reason: &str) -> EvalProblem {
+pub(crate) fn invalid(format: &'static str, payload: &[u8], reason: &str) -> EvalProblem {
     let reason = shorten(if payload.is_empty() {
         "it is empty"
     } else {

@@ -131,7 +131,7 @@ pub enum EvalProblem {
     /// The payload cannot be decoded.
     #[error("cannot read the payload as {format}: {reason}")]
     Payload {
-        /// `JSON` or `CBOR`.
+        /// `JSON`, `CBOR` or `Protobuf`.
         format: &'static str,
         /// The decoder's message.
         reason: String,

@@ -120,7 +120,7 @@ pub(crate) fn mixed_arithmetic(operator: &str) -> Option<&'static str> {
     found.map(|(_, name, _)| *name)
 }
 
-fn integer(value: &dyn Val) -> Option<i128> {
+pub(crate) fn integer(value: &dyn Val) -> Option<i128> {
     let signed = value
         .downcast_ref::<CelInt>()
         .map(|n| i128::from(*n.inner()));
@@ -131,7 +131,7 @@ fn integer(value: &dyn Val) -> Option<i128> {
     })
 }
 
-fn double(value: &dyn Val) -> Option<f64> {
+pub(crate) fn double(value: &dyn Val) -> Option<f64> {
     let double = value.downcast_ref::<CelDouble>().map(|n| *n.inner());
     double.or_else(|| integer(value).map(|n| n as f64))
 }

@@ -14,6 +14,7 @@
 //! | `library` | functions for binary data and maps |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
+//! | `protobuf` | decodes and encodes Protocol Buffers |
 //! | `scope` | provides the variables of one message |
 //! | `output` | encodes results |
 //! | `pipeline` | evaluates a route's expressions in order, and changes the message |
@@ -29,6 +30,7 @@ mod library;
 mod lookup;
 mod output;
 mod pipeline;
+mod protobuf;
 mod response;
 mod rewrite;
 mod scope;
@@ -41,13 +43,15 @@ pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
+pub use protobuf::{DescriptorError, MessageType};
 pub use response::OutcomeExpression;
 pub use types::Types;
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 10] = [
+const VARIABLES: [&str; 11] = [
     "json",
     "cbor",
+    "protobuf",
     "payload",
     "topic",
     "segments",

@@ -19,7 +19,7 @@ fn wrong_type(value: &dyn Val, expected: &'static str) -> EvalProblem {
 }
 
 /// Returns the content of an optional value, or `null` if it has none.
-fn unwrap_optional<'a, 'v>(value: &'a (dyn Val + 'v)) -> &'a (dyn Val + 'v) {
+pub(crate) fn unwrap_optional<'a, 'v>(value: &'a (dyn Val + 'v)) -> &'a (dyn Val + 'v) {
     match value.downcast_ref::<CelOptional<'_>>() {
         Some(optional) => optional.option().unwrap_or(&CelNull),
         None => value,

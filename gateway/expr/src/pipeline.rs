@@ -7,8 +7,8 @@ use weida_bridge::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected}
 
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
-use crate::scope::Scope;
-use crate::{Expression, Lookup, output};
+use crate::scope::{Scope, is_deletion};
+use crate::{Expression, Lookup, MessageType, output};
 
 /// The headers that describe how a payload is encoded. They are wrong after a transform.
 const ENCODING_HEADERS: [&str; 6] = [
@@ -35,6 +35,10 @@ pub struct Expressions {
     pub transform: Option<Expression>,
     /// The value of the variable `lookup`.
     pub lookup: Option<Lookup>,
+    /// The type of the variable `protobuf`.
+    pub input_type: Option<MessageType>,
+    /// The type as which the result of the transform is written.
+    pub output_type: Option<MessageType>,
 }
 
 /// The expressions of a route, prepared so that they decode a payload at most once.
@@ -121,7 +125,10 @@ impl Pipeline {
     #[must_use]
     pub fn needs_payload(&self) -> bool {
         let is_read = |variable| self.reads(variable);
-        self.expressions.transform.is_some() || ["json", "cbor", "payload"].into_iter().any(is_read)
+        self.expressions.transform.is_some()
+            || ["json", "cbor", "protobuf", "payload"]
+                .into_iter()
+                .any(is_read)
     }
 
     /// Returns whether an expression reads this variable.
@@ -135,9 +142,11 @@ impl Pipeline {
         envelope: &'a Envelope,
         steps: Option<&'s mut Vec<Step>>,
     ) -> Run<'a, 's> {
+        let is_deletion = is_deletion(envelope);
+        let (lookup, input_type) = (&self.expressions.lookup, &self.expressions.input_type);
         Run {
-            scope: Scope::new(envelope, &self.reads, self.expressions.lookup.as_ref()),
-            is_deletion: is_deletion(envelope),
+            scope: Scope::new(envelope, &self.reads, lookup.as_ref(), input_type.as_ref()),
+            is_deletion,
             steps,
         }
     }
@@ -198,7 +207,13 @@ impl Pipeline {
     }
 
     fn encode(&self, value: &dyn Val) -> Result<(Vec<u8>, &str), EvalProblem> {
-        let (payload, content_type) = output::payload(value, self.writes_cbor)?;
+        let (payload, content_type) = match &self.expressions.output_type {
+            Some(message_type) => {
+                let payload = message_type.encode(output::unwrap_optional(value))?;
+                (payload, "application/x-protobuf")
+            }
+            None => output::payload(value, self.writes_cbor)?,
+        };
         let (got_bytes, max_bytes) = (payload.len(), self.max_payload_bytes);
         if got_bytes > max_bytes {
             return Err(EvalProblem::TooLarge {
@@ -259,11 +274,6 @@ impl Changes<'_> {
         }
         Ok(())
     }
-}
-
-fn is_deletion(envelope: &Envelope) -> bool {
-    let marks_state = |header| matches!(header, ("mqtt.retain", "1") | ("nats.kv-op", _));
-    envelope.payload.is_empty() && envelope.headers.iter().any(marks_state)
 }
 
 /// The evaluation of one message.

@@ -12,7 +12,7 @@ use weida_bridge::{Envelope, Principal};
 use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
-use crate::{Expression, Lookup, time};
+use crate::{Expression, Lookup, MessageType, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
@@ -20,6 +20,8 @@ pub(crate) struct Scope<'a> {
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
     lookup: Option<&'a Lookup>,
+    message_type: Option<&'a MessageType>,
+    protobuf: OnceLock<Document>,
     json: OnceLock<Document>,
     cbor: OnceLock<Document>,
     segments: OnceLock<CelList<'static>>,
@@ -31,11 +33,14 @@ impl<'a> Scope<'a> {
         envelope: &'a Envelope,
         reads: &'a Projection,
         lookup: Option<&'a Lookup>,
+        message_type: Option<&'a MessageType>,
     ) -> Self {
         Self {
             envelope,
             reads,
             lookup,
+            message_type,
+            protobuf: OnceLock::new(),
             json: OnceLock::new(),
             cbor: OnceLock::new(),
             segments: OnceLock::new(),
@@ -84,6 +89,17 @@ impl<'a> Scope<'a> {
                 )
             }
             "cbor" => Some(self.cbor.get_or_init(|| document::cbor(payload))),
+            "protobuf" => {
+                let message_type = self.message_type?;
+                // No bytes are a valid message, but a deletion is not one.
+                Some(
+                    self.protobuf
+                        .get_or_init(|| match is_deletion(self.envelope) {
+                            true => Err(document::invalid("Protobuf", payload, "")),
+                            false => message_type.decode(payload),
+                        }),
+                )
+            }
             _ => None,
         }
     }
@@ -118,6 +134,12 @@ impl<'a> Scope<'a> {
     }
 }
 
+/// Returns whether a message deletes a retained message or a key.
+pub(crate) fn is_deletion(envelope: &Envelope) -> bool {
+    let marks_state = |header| matches!(header, ("mqtt.retain", "1") | ("nats.kv-op", _));
+    envelope.payload.is_empty() && envelope.headers.iter().any(marks_state)
+}
+
 struct Resolver<'s, 'a> {
     scope: &'s Scope<'a>,
     patterns: &'s [Pattern],
@@ -128,7 +150,9 @@ impl VariableResolver for Resolver<'_, '_> {
         let (scope, envelope) = (self.scope, self.scope.envelope);
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
-            "json" | "cbor" => CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?),
+            "json" | "cbor" | "protobuf" => {
+                CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?)
+            }
             "payload" => CowVal::owned(CelBytes::from(&envelope.payload[..])),
             "topic" => text(envelope.topic.as_str()),
             "segments" => CowVal::Borrowed(scope.segments.get_or_init(|| scope.segments())),

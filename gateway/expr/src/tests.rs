@@ -1,5 +1,7 @@
 //! Tests of expressions, through the public interface.
 
+mod protobuf;
+
 use std::sync::LazyLock;
 
 use bytes::Bytes;

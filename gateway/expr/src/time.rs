@@ -5,7 +5,7 @@ use cel::common::types::{
 };
 use cel::common::value::{CowVal, Val};
 use cel::{DeclarationError, Env, ExecutionError};
-use chrono::{DateTime, Datelike as _, SecondsFormat};
+use chrono::{DateTime, Datelike as _, SecondsFormat, Utc};
 
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
@@ -49,6 +49,11 @@ pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
     }
 }
 
+/// Returns whether CEL allows this time. Its arithmetic can panic on others.
+pub(crate) fn is_in_range(time: &DateTime<Utc>) -> bool {
+    (1..=9999).contains(&time.year())
+}
+
 pub(crate) fn from_nanos(nanos: u64) -> CelTimestamp {
     let nanos = i64::try_from(nanos).unwrap_or(i64::MAX);
     DateTime::from_timestamp_nanos(nanos).fixed_offset().into()
@@ -71,7 +76,7 @@ fn from_seconds<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         .filter(|n| n.is_finite())
         .map(|n| (n * 1e6).round() as i64);
     let time = micros.and_then(DateTime::from_timestamp_micros);
-    match time.filter(|time| (1..=9999).contains(&time.year())) {
+    match time.filter(is_in_range) {
         Some(time) => Ok(CowVal::owned(CelTimestamp::from(time.fixed_offset()))),
         None => Err(ExecutionError::function_error(
             "timestamp",

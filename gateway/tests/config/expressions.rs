@@ -317,3 +317,25 @@ fn result_of_the_wrong_type_is_a_configuration_error() {
         assert!(errors.contains("can never work: the result is"), "{errors}");
     }
 }
+
+#[test]
+fn protobuf_types_come_from_a_descriptor_file() {
+    // `package app; message Reading { int32 id = 1; }`
+    let descriptors = b"\x0a\x27\x0a\x01a\x12\x03app\x22\x15\x0a\x07Reading\x12\x0a\x0a\x02id\x18\x01\x20\x01\x28\x05b\x06proto\x33";
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("app.desc");
+    std::fs::write(&file, descriptors).unwrap();
+    let keys = |types: &str| {
+        format!(
+            "to = {{ broker = 'b', topic = 'x/{{protobuf.id}}' }}\n\
+             transform = '{{\"id\": protobuf.id + 1}}'\n\
+             protobuf = {{ descriptor_file = {file:?}, {types} }}"
+        )
+    };
+    let route = route(&keys("read = 'app.Reading', write = 'app.Reading'"));
+    let mut envelope = message(&route, "plant/7", "\x08\x07");
+    assert_eq!(apply(&route, &[], &mut envelope).unwrap(), "x/7");
+    assert_eq!(envelope.payload, "\x08\x08");
+    assert!(errors(&keys("read = 'Reading'")).contains("only `app.Reading`"));
+    assert!(errors(&keys("write = 'app.Reading'")).contains("type of `protobuf` is unknown"));
+}

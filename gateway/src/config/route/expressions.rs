@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
+use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size, files};
 use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
-    CompileError, CompileProblem, Expression, Expressions, Lookup, OutcomeExpression, Pipeline,
-    Types,
+    CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
+    Pipeline, Types,
 };
 
 use super::RouteOptions;
@@ -80,6 +80,7 @@ pub(super) fn compile_route(
     }
     check_replaced_headers(draft, destination, out);
     check_withheld_headers(draft, destination, ordering_key, out);
+    let [input_type, output_type] = message_types(draft, out).unwrap_or_default();
     let mut compile_key = |key: &str, text: Option<&String>, result| {
         compile(text?, result, options, section.value(key), out)
     };
@@ -112,12 +113,40 @@ pub(super) fn compile_route(
         headers,
         transform,
         lookup: lookup(draft, out),
+        input_type,
+        output_type,
     };
     Pipeline::new(
         expressions,
         options.headers.content_type.as_deref(),
         max_message_bytes,
     )
+}
+
+/// Returns the types of `protobuf.read` and `protobuf.write`.
+fn message_types(draft: &RouteDraft, out: &mut Diagnostics) -> Option<[Option<MessageType>; 2]> {
+    let (section, protobuf) = (&draft.section, draft.options.protobuf.as_ref()?);
+    if draft.options.transform.is_none() && protobuf.write.is_some() {
+        report!(out, error "E058" at section.key("protobuf.write"),
+            "`protobuf.write` needs a `transform`";
+            help: "to convert JSON with the same fields, add `transform = 'json'`");
+    }
+    let path = &protobuf.descriptor_file;
+    let descriptors = files::read(path, section.value("protobuf.descriptor_file"), out)?;
+    let names = [
+        ("protobuf.read", &protobuf.read),
+        ("protobuf.write", &protobuf.write),
+    ];
+    Some(names.map(|(key, name)| {
+        let name = name.as_ref()?;
+        let report = |error| {
+            report!(out, error "E058" at section.value(key),
+                "cannot find `{name}` in {}: {error}", path.display();
+                help: "create the file with `protoc --include_imports --descriptor_set_out=FILE`, \
+                       and give the name with its package");
+        };
+        MessageType::new(&descriptors, name).map_err(report).ok()
+    }))
 }
 
 fn lookup(draft: &RouteDraft, out: &mut Diagnostics) -> Option<Lookup> {
@@ -247,6 +276,14 @@ fn check_variables(
     location: &Location,
     out: &mut Diagnostics,
 ) {
+    let has_type = options
+        .protobuf
+        .as_ref()
+        .is_some_and(|types| types.read.is_some());
+    if !has_type && expression.fields_of("protobuf").is_some() {
+        report!(out, error "E058" at location.clone(), "the message type of `protobuf` is unknown";
+            help: "add `protobuf = {{ descriptor_file = \"FILE\", read = \"package.Message\" }}`");
+    }
     let Some(names) = expression.fields_of("lookup") else {
         return;
     };

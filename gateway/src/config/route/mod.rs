@@ -29,7 +29,7 @@ use weida_expr::Pipeline;
 
 pub use self::table::{
     Buffer, CircuitBreaker, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions,
-    DeadLetterTo, Dedup, EndTarget, HeaderChanges, RateLimit, Retry, RouteOptions,
+    DeadLetterTo, Dedup, EndTarget, HeaderChanges, Protobuf, RateLimit, Retry, RouteOptions,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.

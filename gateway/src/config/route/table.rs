@@ -9,7 +9,7 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
+use weida_bridge::config::{Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
 use weida_bridge::engine::{Ordering, Overflow, Unroutable};
 use weida_bridge::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
 
@@ -41,6 +41,8 @@ pub struct RouteOptions {
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.
     pub transform: Option<String>,
+    /// Reads or writes payloads as Protocol Buffers.
+    pub protobuf: Option<Protobuf>,
     /// Tables and other values that the route's expressions read as `lookup.NAME`.
     pub lookup: BTreeMap<String, serde_json::Value>,
     /// Changes to a message's headers.
@@ -105,6 +107,17 @@ pub struct RouteOptions {
     pub tenant: Option<String>,
     /// Allows the route to connect two tenants.
     pub cross_tenant: bool,
+}
+
+/// The message types of a route's Protocol Buffers.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct Protobuf {
+    /// A descriptor set, as `protoc --include_imports --descriptor_set_out=FILE` writes it.
+    pub descriptor_file: FilePath,
+    /// The full name of the payload's message type. Expressions read the payload as `protobuf`.
+    pub read: Option<String>,
+    /// The full name of the message type as which the result of `transform` is written.
+    pub write: Option<String>,
 }
 
 /// The size of a route's buffer.

@@ -10,9 +10,10 @@ use super::{NameError, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
 
 /// A placeholder is an expression if it contains one of these variables.
-const EXPRESSION_VARIABLES: [&str; 9] = [
+const EXPRESSION_VARIABLES: [&str; 10] = [
     "json",
     "cbor",
+    "protobuf",
     "payload",
     "segments",
     "headers",
