@@ -151,6 +151,20 @@ impl Pipeline {
         }
     }
 
+    /// Evaluates only `when`. Returns `false` for a deletion on which it cannot decide.
+    ///
+    /// # Errors
+    /// Fails if the expression does.
+    pub fn selects(&self, envelope: &Envelope) -> Result<bool, EvalError> {
+        let Some(when) = &self.expressions.when else {
+            return Ok(true);
+        };
+        let result = self
+            .run(envelope, None)
+            .step(&"when", when, output::condition)?;
+        Ok(result == Some(true))
+    }
+
     /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
     ///
     /// The deletion of a retained message or of a key has no payload. It is not transformed, and

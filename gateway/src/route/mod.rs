@@ -187,6 +187,7 @@ impl RouteFilter for RuleFilter {
         envelope: &mut Envelope,
         stored_by: Option<&RouteId>,
     ) -> Result<(), (Outcome, Reason)> {
+        let now = envelope.received_at;
         if let Some(route) = stored_by {
             // A queue's dead letter returns as it was, whichever route has filled the queue.
             let queue = envelope.headers.get(QUEUE_HEADER);
@@ -195,8 +196,8 @@ impl RouteFilter for RuleFilter {
             }
             self.rules.remove_mark(route, envelope);
             self.check_deny_rules(envelope)?;
+            return self.rules.apply_again(envelope, now);
         }
-        let now = envelope.received_at;
         self.rules.apply(envelope, now)
     }
 

@@ -25,6 +25,7 @@ pub struct RouteRules {
     gateway_id: GatewayId,
     loops: LoopGuard,
     pipeline: Option<Arc<Pipeline>>,
+    alternatives: Vec<RouteConfig>,
     headers: HeaderChanges,
     /// The headers that the route removes, sets or computes. No sender's value of them passes.
     replaced_headers: HeaderNames,
@@ -51,6 +52,7 @@ impl RouteRules {
             loops: LoopGuard::new(config, all, gateway_id, stats),
             gateway_id,
             pipeline: config.pipeline.clone(),
+            alternatives: config.alternatives.clone(),
             headers: headers.clone(),
             replaced_headers: replaced
                 .chain(&headers.remove)
@@ -73,6 +75,40 @@ impl RouteRules {
 
     /// Like [`apply`](Self::apply), and appends each expression that it evaluates to `steps`.
     pub(crate) fn apply_recorded(
+        &self,
+        envelope: &mut Envelope,
+        now: Instant,
+        steps: Option<&mut Vec<Step>>,
+    ) -> Result<(), (Outcome, Reason)> {
+        if let Some(other) = self.taken_by(envelope) {
+            let reason = format!("the route `{other}` takes the message");
+            return Err((Outcome::Filtered, reason.into()));
+        }
+        self.check_and_change(envelope, now, steps)
+    }
+
+    /// Like [`apply`](Self::apply), for a stored message that is sent again. No other route gets it.
+    pub(crate) fn apply_again(
+        &self,
+        envelope: &mut Envelope,
+        now: Instant,
+    ) -> Result<(), (Outcome, Reason)> {
+        self.check_and_change(envelope, now, None)
+    }
+
+    /// Returns the route to which this one leaves a message because of `otherwise`.
+    fn taken_by(&self, envelope: &Envelope) -> Option<&RouteId> {
+        // The requester of a failed request gets an error, so no other route may execute it.
+        let selects =
+            |pipeline: &Pipeline| pipeline.selects(envelope).unwrap_or(self.route.is_request);
+        let other = self.alternatives.iter().find(|other| {
+            other.subscribes_to(envelope.topic.as_str())
+                && other.pipeline.as_deref().is_none_or(selects)
+        });
+        other.map(|other| &other.route.id)
+    }
+
+    fn check_and_change(
         &self,
         envelope: &mut Envelope,
         now: Instant,

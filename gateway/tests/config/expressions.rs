@@ -339,3 +339,67 @@ fn protobuf_types_come_from_a_descriptor_file() {
     assert!(errors(&keys("read = 'Reading'")).contains("only `app.Reading`"));
     assert!(errors(&keys("write = 'app.Reading'")).contains("type of `protobuf` is unknown"));
 }
+
+#[test]
+fn otherwise_takes_what_no_route_of_the_same_source_takes() {
+    let routes = load(&format!(
+        r#"{BROKERS}to.broker = "b"
+        otherwise = true
+        [[route]]
+        name = "hot"
+        from = {{ broker = "a", topic = "plant/+/temp", qos = 0 }}
+        when = "json > 30"
+        to.broker = "nats"
+        [[route]]
+        name = "logs"
+        from = {{ broker = "a", topic = ["plant/log"] }}
+        to.broker = "nats"
+        [[route]]
+        name = "elsewhere"
+        from = {{ broker = "b", topic = "plant/#" }}
+        to.broker = "nats"
+        "#
+    ));
+    for (topic, payload, is_taken) in [
+        ("plant/1/temp", "31", false),
+        ("plant/log", "", false),
+        ("plant/1/temp", "30", true),
+        ("plant/1/temp", "not JSON", true),
+        ("plant/1/rpm", "31", true),
+    ] {
+        let result = apply(&routes[0], &[], &mut message(&routes[0], topic, payload));
+        let expected = if is_taken {
+            Ok(topic.to_owned())
+        } else {
+            Err(Outcome::Filtered)
+        };
+        assert_eq!(
+            result.map_err(|(outcome, _)| outcome),
+            expected,
+            "{topic} {payload}"
+        );
+    }
+}
+
+#[test]
+fn otherwise_neither_joins_nor_shares_queues() {
+    let routes = |queue: &str| {
+        let route = |name, queue, key| {
+            format!(
+                "[[route]]\nname = '{name}'\nfrom = {{ broker = 'rabbit', queue = '{queue}' }}\n\
+                 to = {{ broker = 'b', topic = 'x' }}\n{key}\n"
+            )
+        };
+        let rest = route("rest", queue, "otherwise = true");
+        format!(
+            "to.broker = 'nats'\n{}{rest}",
+            route("hot", "q", "when = 'json > 30'")
+        )
+    };
+    assert!(errors(&routes("q")).contains("share one queue"));
+    assert!(
+        load(&format!("{BROKERS}{}", routes("other")))[2]
+            .alternatives
+            .is_empty()
+    );
+}

@@ -333,6 +333,7 @@ impl<'a> RouteLoader<'a> {
             dead_letter_to,
             ordering_key,
             pipeline,
+            alternatives: Vec::new(),
             is_forwarded: false,
         })
     }

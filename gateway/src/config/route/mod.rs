@@ -10,6 +10,7 @@ mod duplex;
 mod ends;
 mod expressions;
 mod guarantee;
+mod otherwise;
 mod replies;
 mod table;
 
@@ -70,6 +71,7 @@ pub(super) fn load(
     for route in &disabled {
         loader.dead_letter_route(route, out);
     }
+    otherwise::link(&mut routes, out);
     cycles::mark_two_way(&mut routes);
     replies::confine(&mut routes);
     cycles::check(&routes, out);
@@ -100,6 +102,8 @@ pub struct RouteConfig {
     pub ordering_key: Option<Template>,
     /// The route's expressions, if it has any.
     pub pipeline: Option<Arc<Pipeline>>,
+    /// With `otherwise`, the other routes that read the same source.
+    pub alternatives: Vec<Self>,
     /// Whether the route runs on another shard, to which this one only passes messages.
     pub is_forwarded: bool,
 }
@@ -332,10 +336,9 @@ impl RouteConfig {
         let processes_in_sequence = self.ordering != Ordering::None
             || options.dedup.is_some()
             || options.circuit_breaker.is_some();
-        let needs_payload = self
-            .pipeline
-            .as_deref()
-            .is_some_and(Pipeline::needs_payload);
+        let routes = self.alternatives.iter().chain([self]);
+        let mut pipelines = routes.filter_map(|route| route.pipeline.as_deref());
+        let needs_payload = pipelines.any(Pipeline::needs_payload);
         let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
         let can_stream = is_one_to_one
             && threshold < self.route.max_message_bytes

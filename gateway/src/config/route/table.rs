@@ -37,6 +37,9 @@ pub struct RouteOptions {
     /// A CEL expression, such as `json.temp > 30`. The route forwards a message only if it is true.
     /// Other messages are acknowledged and count as filtered.
     pub when: Option<String>,
+    /// Forwards only the messages that no other route with the same source takes, by its topic
+    /// filter and its `when`.
+    pub otherwise: bool,
     /// A CEL expression whose value replaces the payload. A string is written as text, bytes as
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.

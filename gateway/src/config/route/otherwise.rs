@@ -1,0 +1,81 @@
+//! Finds the routes whose messages a route with `otherwise` leaves to them.
+
+use serde_json::Value;
+use weida_bridge::config::Diagnostics;
+use weida_bridge::report;
+
+use super::RouteConfig;
+
+/// The keys of `from` that name or tune a subscription, but do not select its messages.
+const SUBSCRIPTION_KEYS: [&str; 4] = ["qos", "consumer", "group", "subscription"];
+/// The same for a source that is bound to an exchange.
+const BINDING_KEYS: [&str; 2] = ["queue", "declare"];
+
+/// Sets [`RouteConfig::alternatives`].
+pub(super) fn link(routes: &mut [RouteConfig], out: &mut Diagnostics) {
+    for index in 0..routes.len() {
+        let route = &routes[index];
+        if !route.options.otherwise {
+            continue;
+        }
+        let is_alternative = |other: &&RouteConfig| {
+            !other.options.otherwise
+                && other.route.is_request == route.route.is_request
+                && origin(other) == origin(route)
+        };
+        let alternatives: Vec<_> = routes.iter().filter(is_alternative).cloned().collect();
+        let location = route.section.key("otherwise");
+        if alternatives.is_empty() {
+            report!(out, warning "W015" at location,
+                "`otherwise` has no effect: no other route has the same source";
+                help: "the routes' `from` tables may differ only in their topic filters");
+        } else if let Some(other) = alternatives.iter().find(|other| competes(route, other)) {
+            report!(out, error "E031" at location,
+                "this route and `{}` share one queue, so each would discard the other's messages",
+                other.route.id;
+                help: "give each route its own queue, consumer or group");
+        }
+        routes[index].alternatives = alternatives;
+    }
+}
+
+/// Returns the part of a route's `from` that decides which messages its filters can match. An
+/// unknown key counts, so that a message is forwarded twice rather than not at all.
+fn origin(route: &RouteConfig) -> Option<Value> {
+    let (mut table, source) = (route.from.as_ref()?.section.to_json(), &route.source);
+    let is_filter = |value: &Value| {
+        let mut filters = source.filters.iter().chain(&source.prefixes);
+        filters.any(|filter| value == filter)
+    };
+    let is_bound = table.get("exchange").is_some();
+    table.as_object_mut()?.retain(|key, value| {
+        let is_ignored = SUBSCRIPTION_KEYS.contains(&key.as_str())
+            || is_bound && BINDING_KEYS.contains(&key.as_str());
+        let has_filters = match value.as_array() {
+            Some(values) => values.iter().all(is_filter),
+            None => is_filter(value),
+        };
+        let names_origin = ["broker", "listener", "exchange", "stream"].contains(&key.as_str());
+        names_origin || !(is_ignored || has_filters)
+    });
+    Some(table)
+}
+
+/// Returns whether a broker gives each message to only one of the two routes.
+fn competes(route: &RouteConfig, other: &RouteConfig) -> bool {
+    let Some((from, other)) = route.from.as_ref().zip(other.from.as_ref()) else {
+        return false;
+    };
+    // A default queue, consumer or group belongs to one route.
+    let is_named = |key| from.section.has(key);
+    let has_own_queue = route.source.is_queue
+        && !["queue", "consumer", "group", "address"]
+            .into_iter()
+            .any(is_named);
+    let queue = from.section.text("queue").filter(|_| route.source.is_queue);
+    let has_same_queue = queue.is_some() && queue == other.section.text("queue");
+    route.source.parallel.is_yes()
+        && from.section.has("broker")
+        && !has_own_queue
+        && (has_same_queue || from.section.to_json() == other.section.to_json())
+}
