@@ -206,6 +206,20 @@ async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
 }
 
 #[tokio::test]
+async fn part_of_a_message_cannot_reach_a_denied_topic() {
+    let route = ROUTE.replace("{topic}", "{json.id}");
+    let deny = "[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['site/admin']";
+    let gateway = Gateway::start(&format!("{route}split = 'json'\n{deny}")).await;
+    let (mut client, mut received) = (gateway.connect(), [0; 21]);
+    let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
+    assert_response(&mut client, subscribe, [0x90, 3, 0, 1]);
+    let publish = b"\x30\x24\x00\x07plant/a[{\"id\":\"admin\"},{\"id\":\"y\"}]";
+    client.write_all(publish).unwrap();
+    client.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"\x00\x30\x12\x00\x06site/y{\"id\":\"y\"}");
+}
+
+#[tokio::test]
 async fn disabled_route_shows_its_stored_messages() {
     let mut gateway = Gateway::start(ROUTE).await;
     let publish = b"\x32\x0c\x00\x07plant/a\x00\x01x";

@@ -95,9 +95,23 @@ pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
         stored_by: Option<&RouteId>,
     ) -> Result<(), (Outcome, Reason)>;
 
+    /// Returns whether [`split`](Self::split) can return parts.
+    fn splits(&self) -> bool {
+        false
+    }
+
+    /// Returns the messages that replace this one, or `None` if [`apply`](Self::apply) decides on it
+    /// as a whole. Each part passes `apply`, and the source is acknowledged when all have finished.
+    fn split(&self, _envelope: &Envelope, _is_replay: bool) -> Option<Parts> {
+        None
+    }
+
     /// Starts tracing a message, if it is sampled.
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>>;
 }
+
+/// The parts of a message. Each is built when the route has room for it.
+pub type Parts = Box<dyn ExactSizeIterator<Item = Envelope> + Send + Sync>;
 
 /// The trace of one message.
 pub trait Span: Send + Sync + fmt::Debug {
@@ -489,11 +503,14 @@ impl Engine {
         self.lock().core.breaker_state()
     }
 
-    pub(crate) fn refresh_filter(&self, cached: &mut (u64, Option<Arc<dyn RouteFilter>>)) {
+    /// Updates a cached filter, and returns whether it has changed.
+    pub(crate) fn refresh_filter(&self, cached: &mut (u64, Option<Arc<dyn RouteFilter>>)) -> bool {
         let version = self.0.filter_version.load(Atomic::Acquire);
-        if cached.0 != version {
+        let is_stale = cached.0 != version;
+        if is_stale {
             *cached = (version, self.lock().filter.clone());
         }
+        is_stale
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Shared> {

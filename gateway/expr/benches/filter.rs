@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for _ in 0..messages {
         match pipeline.evaluate(black_box(&envelope), None)? {
             Verdict::Forward(changes) => changes.apply(&mut envelope)?,
-            Verdict::Filter(reason) => return Err(reason.into()),
+            verdict => return Err(format!("{verdict:?}").into()),
         }
     }
     writeln!(

@@ -5,7 +5,7 @@ use std::ops::Range;
 use cel::ExecutionError;
 use weida_bridge::{DropCause, HeadersError};
 
-use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_STEPS, VARIABLES};
+use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_PARTS, MAX_STEPS, VARIABLES};
 
 /// The error for an expression that cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -164,6 +164,9 @@ pub enum EvalProblem {
     /// The computed headers or name values exceed the limit for headers.
     #[error(transparent)]
     Headers(#[from] HeadersError),
+    /// The result of `split` has too many elements.
+    #[error("the result has more than {MAX_PARTS} elements")]
+    TooManyParts,
     /// The step limit was reached.
     #[error("it needs more than {MAX_STEPS} steps for this message")]
     TooExpensive,

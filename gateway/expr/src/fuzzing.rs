@@ -23,7 +23,7 @@ fn run(pipeline: Option<&Pipeline>, payload: &[u8]) -> Option<Bytes> {
     let mut envelope = Envelope::new(Topic::new(&WEIDA, "a.b"), payload, Instant::now());
     match pipeline?.evaluate(&envelope, Some(&mut Vec::new())).ok()? {
         Verdict::Forward(changes) => changes.apply(&mut envelope).ok()?,
-        Verdict::Filter(_) => return None,
+        Verdict::Filter(_) | Verdict::Split(_) => return None,
     }
     Some(envelope.payload)
 }

@@ -17,6 +17,7 @@
 //! | `protobuf` | decodes and encodes Protocol Buffers |
 //! | `scope` | provides the variables of one message |
 //! | `output` | encodes results |
+//! | `split` | builds the parts of a message |
 //! | `pipeline` | evaluates a route's expressions in order, and changes the message |
 //! | `response` | reads the outcomes of messages from an HTTP response |
 
@@ -34,6 +35,7 @@ mod protobuf;
 mod response;
 mod rewrite;
 mod scope;
+mod split;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -45,6 +47,7 @@ pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};
 pub use response::OutcomeExpression;
+pub use split::Parts;
 pub use types::Types;
 
 /// The variables that an expression can read.
@@ -72,6 +75,8 @@ const MAX_DOCUMENT_DEPTH: usize = 64;
 const MAX_VALUE_DEPTH: usize = 2 * MAX_DOCUMENT_DEPTH;
 /// Maximum number of values that are decoded from one payload. Skipped fields do not count.
 const MAX_VALUES: usize = 250_000;
+/// Maximum number of parts of one message.
+const MAX_PARTS: i64 = 50_000;
 /// Maximum work that the loops of one expression may do for one message. A step is one operation,
 /// or reading one value or [`BYTES_PER_STEP`] bytes.
 const MAX_STEPS: u64 = 2_000_000;

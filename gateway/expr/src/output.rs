@@ -11,7 +11,22 @@ use serde::ser::{Error as _, Serialize, Serializer};
 use crate::error::EvalProblem;
 use crate::{MAX_VALUE_DEPTH, time};
 
-fn wrong_type(value: &dyn Val, expected: &'static str) -> EvalProblem {
+/// The headers that describe how a payload is encoded. They are wrong after a transform.
+const ENCODING_HEADERS: [&str; 6] = [
+    "content-encoding",
+    "mqtt.pfi",
+    "mqtt.content-type",
+    "amqp.body",
+    "amqp.content-type",
+    "zmq.frames",
+];
+
+pub(crate) fn describes_encoding(header: &str) -> bool {
+    let mut names = ENCODING_HEADERS.iter();
+    names.any(|name| name.eq_ignore_ascii_case(header))
+}
+
+pub(crate) fn wrong_type(value: &dyn Val, expected: &'static str) -> EvalProblem {
     EvalProblem::ResultType {
         got: value.get_type().name().to_owned(),
         expected,

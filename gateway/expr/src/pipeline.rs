@@ -8,23 +8,19 @@ use weida_bridge::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected}
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
 use crate::scope::{Scope, is_deletion};
+use crate::split::{self, Parts};
 use crate::{Expression, Lookup, MessageType, output};
 
-/// The headers that describe how a payload is encoded. They are wrong after a transform.
-const ENCODING_HEADERS: [&str; 6] = [
-    "content-encoding",
-    "mqtt.pfi",
-    "mqtt.content-type",
-    "amqp.body",
-    "amqp.content-type",
-    "zmq.frames",
-];
-
-/// The expressions of a route, in the order of their evaluation. All read the original message.
+/// The expressions of a route, in the order of their evaluation. All read the original message,
+/// except that those after `split` read a part of it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Expressions {
     /// The condition for forwarding a message.
     pub when: Option<Expression>,
+    /// The parts that replace a message.
+    pub split: Option<Expression>,
+    /// Further headers that identify a message, and therefore need another value in each part.
+    pub id_headers: Vec<String>,
     /// The expressions in the template of the destination name.
     pub destination: Vec<Expression>,
     /// The expressions in the template of the ordering key.
@@ -56,6 +52,8 @@ pub struct Pipeline {
 pub enum Verdict<'a> {
     /// The route forwards the message with these changes.
     Forward(Changes<'a>),
+    /// The route evaluates these messages instead. There is at least one.
+    Split(Box<Parts>),
     /// The route does not forward the message, for this reason.
     Filter(&'static str),
 }
@@ -96,6 +94,7 @@ impl Pipeline {
     ) -> Option<Self> {
         let Expressions {
             when,
+            split,
             destination,
             ordering_key,
             headers,
@@ -104,6 +103,7 @@ impl Pipeline {
         } = &expressions;
         let all = when
             .iter()
+            .chain(split)
             .chain(destination)
             .chain(ordering_key)
             .chain(transform);
@@ -126,9 +126,22 @@ impl Pipeline {
     pub fn needs_payload(&self) -> bool {
         let is_read = |variable| self.reads(variable);
         self.expressions.transform.is_some()
+            || self.splits()
             || ["json", "cbor", "protobuf", "payload"]
                 .into_iter()
                 .any(is_read)
+    }
+
+    /// Returns whether the route splits messages.
+    #[must_use]
+    pub const fn splits(&self) -> bool {
+        self.expressions.split.is_some()
+    }
+
+    /// Returns whether [`evaluate`](Self::evaluate) would try to split this message.
+    #[must_use]
+    pub fn may_split(&self, envelope: &Envelope) -> bool {
+        self.splits() && !envelope.is_part && !is_deletion(envelope)
     }
 
     /// Returns whether an expression reads this variable.
@@ -167,8 +180,8 @@ impl Pipeline {
 
     /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
     ///
-    /// The deletion of a retained message or of a key has no payload. It is not transformed, and
-    /// skips the expressions that would decode its payload.
+    /// The deletion of a retained message or of a key has no payload. It is not split or
+    /// transformed, and skips the expressions that would decode its payload.
     ///
     /// # Errors
     /// Returns the first expression that fails.
@@ -179,6 +192,7 @@ impl Pipeline {
     ) -> Result<Verdict<'_>, EvalError> {
         let Expressions {
             when,
+            split,
             destination,
             ordering_key,
             headers,
@@ -188,9 +202,20 @@ impl Pipeline {
         let mut run = self.run(envelope, steps);
         let is_deletion = run.is_deletion;
         if let Some(when) = when
+            && !envelope.is_part
             && run.step(&"when", when, output::condition)? == Some(false)
         {
             return Ok(Verdict::Filter("`when` is false"));
+        }
+        if let Some(split) = split.as_ref().filter(|_| self.may_split(envelope)) {
+            let payloads = run
+                .step(&"split", split, split::payloads)?
+                .unwrap_or_default();
+            if payloads.is_empty() {
+                return Ok(Verdict::Filter("`split` has no elements"));
+            }
+            let parts = Parts::new(envelope, payloads, &self.expressions.id_headers);
+            return Ok(Verdict::Split(Box::new(parts)));
         }
         let mut changes = Changes::default();
         if !run.name_values("to", destination, &mut changes.name_values)? {
@@ -267,10 +292,7 @@ impl Changes<'_> {
     pub fn apply(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
         let is_replaced = |name: &str| {
             self.headers.iter().any(|(computed, _)| *computed == name)
-                || self.payload.is_some()
-                    && ENCODING_HEADERS
-                        .iter()
-                        .any(|stale| stale.eq_ignore_ascii_case(name))
+                || self.payload.is_some() && output::describes_encoding(name)
         };
         if !self.headers.is_empty() || envelope.headers.iter().any(|(name, _)| is_replaced(name)) {
             let mut headers = envelope.headers.clone();

@@ -54,7 +54,7 @@ fn transform_to(
         .map_err(|error| error.problem)?
     {
         Verdict::Forward(changes) => changes.apply(&mut envelope).unwrap(),
-        Verdict::Filter(reason) => panic!("{reason}"),
+        verdict => panic!("{verdict:?}"),
     }
     Ok(envelope)
 }

@@ -27,7 +27,9 @@ use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
-use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
+use weida_bridge::engine::{
+    End, Overflow, Parts, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span,
+};
 use weida_bridge::message::reserved::QUEUE_HEADER;
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{
@@ -198,7 +200,20 @@ impl RouteFilter for RuleFilter {
             self.check_deny_rules(envelope)?;
             return self.rules.apply_again(envelope, now);
         }
+        // The listener has seen only the whole message.
+        if envelope.is_part {
+            self.check_deny_rules(envelope)?;
+        }
         self.rules.apply(envelope, now)
+    }
+
+    fn splits(&self) -> bool {
+        self.rules.splits()
+    }
+
+    fn split(&self, envelope: &Envelope, is_replay: bool) -> Option<Parts> {
+        let parts = self.rules.split(envelope, is_replay, None)?;
+        Some(parts)
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
@@ -431,13 +446,15 @@ impl RouteHandle {
             by_readers.entry(readers).or_default().push(number);
         }
         let start = |(readers, numbers): (Vec<usize>, Vec<u64>)| {
+            let options = &self.config.options;
             let targets = readers.iter().map(|&index| all[index].ends.clone());
             self.start_replay(
                 numbers.len(),
                 Replay::DeadLetters {
                     numbers,
                     routes: targets.collect(),
-                    applies_when: readers.is_empty() && self.config.options.when.is_some(),
+                    applies_when: readers.is_empty()
+                        && (options.when.is_some() || options.split.is_some()),
                 },
             )
         };

@@ -13,7 +13,7 @@ use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Route,
     RouteId, Template,
 };
-use weida_expr::{Changes, Pipeline, Step, Verdict};
+use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
 use crate::config::{HeaderChanges, RouteConfig};
@@ -96,13 +96,44 @@ impl RouteRules {
         self.check_and_change(envelope, now, None)
     }
 
+    /// Returns whether the route splits messages.
+    pub(crate) fn splits(&self) -> bool {
+        self.pipeline.as_deref().is_some_and(Pipeline::splits)
+    }
+
+    /// Returns the parts of a message, or `None` if [`apply`](Self::apply) must decide on the whole.
+    pub(crate) fn split(
+        &self,
+        envelope: &Envelope,
+        is_replay: bool,
+        steps: Option<&mut Vec<Step>>,
+    ) -> Option<Box<Parts>> {
+        let pipeline = self.pipeline.as_deref()?;
+        let is_whole = envelope.original != Original::Unavailable && envelope.body.is_none();
+        if !is_whole
+            || !pipeline.may_split(envelope)
+            || !is_replay && self.taken_by(envelope).is_some()
+        {
+            return None;
+        }
+        // A looping message is dead-lettered as it arrived. A replayed one still has its own mark.
+        if !is_replay && self.loops.exceeds_hops(envelope) {
+            return None;
+        }
+        match pipeline.evaluate(envelope, steps).ok()? {
+            Verdict::Split(parts) => Some(parts),
+            Verdict::Forward(_) | Verdict::Filter(_) => None,
+        }
+    }
+
     /// Returns the route to which this one leaves a message because of `otherwise`.
     fn taken_by(&self, envelope: &Envelope) -> Option<&RouteId> {
         // The requester of a failed request gets an error, so no other route may execute it.
         let selects =
             |pipeline: &Pipeline| pipeline.selects(envelope).unwrap_or(self.route.is_request);
         let other = self.alternatives.iter().find(|other| {
-            other.subscribes_to(envelope.topic.as_str())
+            !envelope.is_part
+                && other.subscribes_to(envelope.topic.as_str())
                 && other.pipeline.as_deref().is_none_or(selects)
         });
         other.map(|other| &other.route.id)
@@ -125,7 +156,8 @@ impl RouteRules {
         };
         // An echo is filtered even if an expression fails on it.
         let loop_check = self.loops.check_and_mark(&self.route, envelope);
-        if matches!(loop_check, Err((Outcome::Filtered, _))) {
+        let is_unsplit = loop_check.is_err() && self.splits() && !envelope.is_part;
+        if is_unsplit || matches!(loop_check, Err((Outcome::Filtered, _))) {
             return loop_check;
         }
         let changes = evaluated.transpose()?;
@@ -226,6 +258,10 @@ fn evaluate<'a>(
         Ok(Verdict::Forward(mut changes)) => {
             envelope.name_values = std::mem::take(&mut changes.name_values);
             Ok(changes)
+        }
+        Ok(Verdict::Split(_)) => {
+            let reason = "the message can only be split when it enters the route";
+            Err((Outcome::Dropped(DropCause::Internal), reason.into()))
         }
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
         Err(error) => Err((Outcome::Dropped(error.cause()), error.to_string().into())),

@@ -2,6 +2,7 @@
 
 mod expressions;
 mod moves;
+mod split;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -490,6 +490,7 @@ impl EgressProbe {
 
     fn send(&self, envelope: Envelope, deadline: Option<Instant>) -> PendingOutcome {
         let mut source = self.0.source();
+        source.prepare();
         let mut message = source.filter(Some(0), envelope, true);
         message.deadline = deadline;
         source.enqueue(message);

@@ -1,6 +1,8 @@
 //! The handle through which an adapter feeds messages into a route and receives their
 //! acknowledgements.
 
+mod split;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
@@ -8,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use self::split::Splitter;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
@@ -34,6 +37,8 @@ pub struct SourceHandle {
     ends: RouteEnds,
     /// Allocated on first use, because most sessions use few of their listener's routes.
     active: Option<Box<ActiveSource>>,
+    /// Takes all pushed messages once the route's filter has split any.
+    splitter: Option<Box<Splitter>>,
     options: SourceOptions,
     suspended: bool,
 }
@@ -54,6 +59,7 @@ impl SourceHandle {
         Self {
             ends,
             active: None,
+            splitter: None,
             options,
             suspended: false,
         }
@@ -86,6 +92,10 @@ impl SourceHandle {
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
     #[inline]
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
+        self.prepare();
+        if let Some(splitter) = &mut self.splitter {
+            return splitter.push(tag, envelope);
+        }
         let message = self.filter(tag, envelope, true);
         self.enqueue(message);
     }
@@ -104,6 +114,7 @@ impl SourceHandle {
         // another route.
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
             && !partial.payload.is_empty();
+        self.prepare();
         let mut message = self.filter(tag, partial, !self.options.replay);
         let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {
@@ -152,7 +163,11 @@ impl SourceHandle {
         let acks = out.len() - acks_before;
         active.outstanding -= acks;
         let changed = std::mem::replace(&mut self.suspended, suspended) != suspended;
-        if acks > 0 || backlog.0 < backlog_before || changed {
+        let splitter = self.splitter.as_mut();
+        // Parts must not overtake the messages from before a reload added the split.
+        let has_split =
+            splitter.is_some_and(|splitter| splitter.poll_acks(cx, out, backlog.0 == 0).is_ready());
+        if acks > 0 || backlog.0 < backlog_before || changed || has_split {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -172,18 +187,21 @@ impl SourceHandle {
     #[must_use]
     pub fn backlog(&self) -> usize {
         self.active.as_ref().map_or(0, |active| active.backlog.0)
+            + self.splitter.as_deref().map_or(0, Splitter::backlog)
     }
 
     /// Returns the size of the backlog's payloads, topics and headers.
     #[must_use]
     pub fn backlog_bytes(&self) -> usize {
         self.active.as_ref().map_or(0, |active| active.backlog.1)
+            + self.splitter.as_deref().map_or(0, Splitter::backlog_bytes)
     }
 
     /// Returns the number of tags that have not been reported.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.active.as_ref().map_or(0, |active| active.outstanding)
+            + self.splitter.as_deref().map_or(0, Splitter::outstanding)
     }
 
     /// Drops the at-most-once messages in the backlog that need no acknowledgement, except the
@@ -201,6 +219,10 @@ impl SourceHandle {
             shed
         });
         shed.unwrap_or(0)
+            + self
+                .splitter
+                .as_mut()
+                .map_or(0, |splitter| splitter.shed(keep))
     }
 
     /// Returns whether, at the last poll, the route was paused or closed, or its destination had
@@ -226,6 +248,9 @@ impl SourceHandle {
         self.ends.engine().update(|shared, now| {
             shared.core.recall(active.id, &mut active.pushed, now);
         });
+        if let Some(splitter) = &mut self.splitter {
+            splitter.recall();
+        }
     }
 
     /// Like [`recall`](Self::recall), but also takes back the rest of the backlog. This is for a
@@ -235,6 +260,9 @@ impl SourceHandle {
         if let Some(active) = &self.active {
             let engine = self.ends.engine();
             engine.update(|shared, _| shared.core.withdraw(active.id));
+        }
+        if let Some(splitter) = &mut self.splitter {
+            splitter.withdraw();
         }
     }
 
@@ -253,6 +281,9 @@ impl SourceHandle {
     pub fn set_spool_when_slow(&mut self, on: bool) {
         if std::mem::replace(&mut self.options.spool_when_slow, on) == on {
             return;
+        }
+        if let Some(splitter) = &mut self.splitter {
+            splitter.handle.set_spool_when_slow(on);
         }
         if let Some(active) = &self.active {
             self.ends.engine().update(|shared, now| {
@@ -296,6 +327,29 @@ impl SourceHandle {
         self.ends.streaming()
     }
 
+    /// Switches to the route's current filter. Call this before [`filter`](Self::filter).
+    #[inline]
+    pub(crate) fn prepare(&mut self) {
+        let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        if engine.refresh_filter(&mut active.filter)
+            && active
+                .filter
+                .1
+                .as_ref()
+                .is_some_and(|filter| filter.splits())
+            && self.splitter.is_none()
+        {
+            self.splitter = Some(Box::new(Splitter::new(self.fork())));
+        }
+    }
+
+    /// Like [`prepare`](Self::prepare), for the handle of a [`Splitter`]. Returns the filter.
+    fn refresh_filter(&mut self) -> Option<&dyn RouteFilter> {
+        let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        engine.refresh_filter(&mut active.filter);
+        active.filter.1.as_deref()
+    }
+
     /// Starts the message's span, and runs the route's filter if it `applies`. Both happen in the
     /// caller's task and outside the route's lock.
     // An envelope is large, and each call that is not inlined would copy it.
@@ -307,7 +361,6 @@ impl SourceHandle {
         applies: bool,
     ) -> PendingMessage {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
-        engine.refresh_filter(&mut active.filter);
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let Some(filter) = &active.filter.1 else {
                 return (None, Ok(()));
@@ -371,6 +424,9 @@ impl SourceHandle {
                 .append_to_backlog(active.id, &mut active.pushed, now);
             shared.remove_source(active.id, now);
         });
+        if let Some(splitter) = self.splitter.take() {
+            splitter.release();
+        }
     }
 }
 

@@ -28,6 +28,8 @@ use crate::message::topic::Topic;
 const EXPRESSION_STATE: &str = "weida-expression:";
 /// The entry for [`Envelope::arrival`]. No expression starts with `@`.
 const ARRIVAL: &str = "weida-expression:@arrival";
+/// The entry for [`Envelope::is_part`].
+const PART: &str = "weida-expression:@part";
 
 /// A message and its metadata. Cloning does not copy the payload.
 #[derive(Debug, Clone)]
@@ -72,6 +74,8 @@ pub struct Envelope {
     pub redeliverable: bool,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
     pub accepts_several_replies: bool,
+    /// Whether the route has split this message from another one, and must not split it again.
+    pub is_part: bool,
     /// An ID that stays the same across retries, so that a destination can detect duplicates.
     pub id: MessageId,
     /// When the gateway received the message, or began to replay it.
@@ -103,6 +107,7 @@ impl Envelope {
             at_most_once: false,
             redeliverable: false,
             accepts_several_replies: false,
+            is_part: false,
             id: MessageId::next(),
             received_at,
             arrival: None,
@@ -132,8 +137,9 @@ impl Envelope {
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
     }
 
-    /// Returns whether the route has changed the message, `arrival` and `name_values`, as entries
-    /// that a store appends to the headers. The store must write [`Original::parts`] by itself.
+    /// Returns whether the route has changed or split the message, `arrival` and `name_values`, as
+    /// entries that a store appends to the headers. The store must write [`Original::parts`] by
+    /// itself.
     pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
         let is_changed = self.original != Original::Unchanged;
         let mark = is_changed.then_some((EXPRESSION_STATE.into(), "".into()));
@@ -143,7 +149,8 @@ impl Envelope {
         let values = self.name_values.iter();
         let values =
             values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value.into()));
-        mark.into_iter().chain(arrival).chain(values)
+        let part = self.is_part.then_some((PART.into(), "".into()));
+        mark.into_iter().chain(part).chain(arrival).chain(values)
     }
 
     /// Returns whether a stored header is an entry of [`expression_state`](Self::expression_state).
@@ -162,6 +169,7 @@ impl Envelope {
         for (name, value) in stored {
             match name.strip_prefix(EXPRESSION_STATE) {
                 Some("") => self.original = Original::Unavailable,
+                Some(_) if name == PART => self.is_part = true,
                 Some(_) if name == ARRIVAL => self.arrival = value.parse().ok(),
                 // The values were within the limit when they were stored.
                 Some(text) => self.name_values.push(text, value).unwrap_or_default(),

@@ -64,6 +64,11 @@ pub(crate) struct TestResult {
     payload: Option<String>,
     /// Payload at the destination in hexadecimal, if the route transforms it to other bytes.
     payload_hex: Option<String>,
+    /// The result for each part, if the route splits the message. `result` is then that of the
+    /// first part that is not sent, if any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(no_recursion)]
+    parts: Vec<TestResult>,
 }
 
 /// One evaluated expression.
@@ -124,7 +129,8 @@ impl TestResult {
             .ordering_key
             .as_deref()
             .map(String::from_utf8_lossy);
-        let payload = config.options.transform.as_ref().map(|_| &envelope.payload);
+        let is_new = config.options.transform.is_some() || envelope.is_part;
+        let payload = is_new.then_some(&envelope.payload);
         let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
         Self {
             result: "sent".to_owned(),
@@ -207,12 +213,37 @@ impl TestMessage {
         });
         // A test message has no loop-detection headers, so the list of other routes can be empty.
         let rules = RouteRules::new(config, &[], GatewayId([0; 8]), Arc::default());
-        let mut steps = Vec::new();
-        let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
-            Ok(()) => TestResult::sent(config, &envelope),
-            Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
+        let apply = |mut envelope: Envelope| {
+            let mut steps = Vec::new();
+            let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
+                Ok(()) => TestResult::sent(config, &envelope),
+                Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
+            };
+            let steps = steps.into_iter().map(Into::into).collect();
+            TestResult { steps, ..result }
         };
-        let steps = steps.into_iter().map(Into::into).collect();
-        Ok(TestResult { steps, ..result })
+        let mut steps = Vec::new();
+        let Some(parts) = rules.split(&envelope, false, Some(&mut steps)) else {
+            return Ok(apply(envelope));
+        };
+        // Each part repeats the headers.
+        if parts
+            .len()
+            .saturating_mul(envelope.headers.bytes() + envelope.topic.as_str().len())
+            > MAX_BODY * 16
+        {
+            return Err(Problem::malformed(
+                "the parts are too large to list; test fewer",
+            ));
+        }
+        let parts: Vec<_> = parts.map(apply).collect();
+        let failed = parts.iter().find(|part| part.result != "sent");
+        Ok(TestResult {
+            result: failed.map_or("sent", |part| &part.result).to_owned(),
+            reason: failed.and_then(|part| part.reason.clone()),
+            steps: steps.into_iter().map(Into::into).collect(),
+            parts,
+            ..TestResult::default()
+        })
     }
 }

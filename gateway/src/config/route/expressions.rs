@@ -85,6 +85,7 @@ pub(super) fn compile_route(
         compile(text?, result, options, section.value(key), out)
     };
     let when = compile_key("when", options.when.as_ref(), Types::BOOL);
+    let split = compile_key("split", options.split.as_ref(), Types::COLLECTION);
     let transform = compile_key("transform", options.transform.as_ref(), Types::ANY);
     let headers = options.headers.compute.iter().filter_map(|(name, text)| {
         let key = format!("headers.compute.{name}");
@@ -103,8 +104,14 @@ pub(super) fn compile_route(
             .filter_map(|text| compile(text, Types::TEXT, options, location.clone(), out))
             .collect()
     };
+    let dedup_header = options.dedup.as_ref().map(|dedup| dedup.header.as_str());
+    let id_headers = dedup_header
+        .into_iter()
+        .chain(draft.to.section.text("id_header"));
     let expressions = Expressions {
         when,
+        split,
+        id_headers: id_headers.map(str::to_owned).collect(),
         destination: compile_template(
             Some(destination),
             draft.to.section.value(draft.sink.template_key),
@@ -209,6 +216,7 @@ fn check_withheld_headers(
     };
     let computed = options.headers.compute.values();
     let texts = (options.when.iter().map(|text| ("when", text)))
+        .chain(options.split.iter().map(|text| ("split", text)))
         .chain(options.transform.iter().map(|text| ("transform", text)))
         .chain(computed.map(|text| ("headers.compute", text)));
     for (key, text) in texts {

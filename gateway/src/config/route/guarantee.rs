@@ -199,6 +199,10 @@ impl RouteDraft {
             self.check_ack_on(out);
             self.check_overflow(out);
         }
+        if self.is_request && self.options.split.is_some() {
+            report!(out, error "E031" at self.section.key("split"),
+                "a request cannot be split, because it has only one reply"; help: "remove `split`");
+        }
         self.check_dead_letters(out);
         if !store_is_durable {
             self.check_memory_store(out);

@@ -40,6 +40,9 @@ pub struct RouteOptions {
     /// Forwards only the messages that no other route with the same source takes, by its topic
     /// filter and its `when`.
     pub otherwise: bool,
+    /// A CEL expression, such as `json.readings`, whose elements each become a message. The names,
+    /// headers and `transform` then read that element as the payload.
+    pub split: Option<String>,
     /// A CEL expression whose value replaces the payload. A string is written as text, bytes as
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.

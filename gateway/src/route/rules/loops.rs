@@ -168,6 +168,11 @@ impl LoopGuard {
         Ok(())
     }
 
+    /// Returns whether a new message is certain to be filtered or to exceed the hop limit.
+    pub(super) fn exceeds_hops(&self, envelope: &Envelope) -> bool {
+        envelope.via.len() > self.max_hops && Resent::of(envelope).is_none()
+    }
+
     fn origin(&self, envelope: &Envelope) -> u64 {
         if !self.records_origin {
             return 0;

@@ -9,19 +9,23 @@ use weida_bridge::{
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
 use crate::storage::tests::{FaultyStore, list};
 
-fn message(payload: &'static str) -> Envelope {
-    let mut envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
+pub(super) fn message(payload: &str) -> Envelope {
+    let mut envelope = Envelope::new(
+        Topic::new(&WEIDA, "t"),
+        payload.to_owned().into(),
+        Instant::now(),
+    );
     envelope.redeliverable = true;
     envelope
 }
 
 impl TestRoute {
     /// Starts the route `r` on what `disk` holds, as after a restart.
-    async fn restart(disk: &FaultyStore, keys: &str) -> Self {
+    pub(super) async fn restart(disk: &FaultyStore, keys: &str) -> Self {
         Self::new(&open_persistence(disk).await, "r", keys)
     }
 
-    async fn send_json(&mut self, payloads: &[&'static str]) {
+    pub(super) async fn send_json(&mut self, payloads: &[&'static str]) {
         for payload in payloads {
             self.source.push(Some(0), message(payload));
         }
@@ -29,7 +33,7 @@ impl TestRoute {
     }
 
     /// Completes every message with `outcome`, and returns each as `NAME PAYLOAD`.
-    async fn receive(&mut self, outcome: Outcome) -> Vec<String> {
+    pub(super) async fn receive(&mut self, outcome: Outcome) -> Vec<String> {
         self.sink.set_state(ConnectionState::Connected);
         let (mut batch, mut all) = (Vec::new(), Vec::new());
         while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
@@ -52,7 +56,7 @@ impl TestRoute {
         all
     }
 
-    async fn replay_all(&mut self) -> Vec<String> {
+    pub(super) async fn replay_all(&mut self) -> Vec<String> {
         let numbers = self.handle.dead_letters().unwrap().numbers();
         assert!(self.handle.replay(numbers, &[]).await > 0);
         self.receive(Outcome::Receipt).await

@@ -8,7 +8,10 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
+
 use super::Envelope;
+use crate::message::id::MessageId;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 /// How often the system clock is compared with the monotonic clock, in milliseconds.
@@ -23,14 +26,22 @@ impl Envelope {
     /// that a time-series database does not merge the messages of one burst.
     #[must_use]
     pub fn arrival_nanos(&self) -> u64 {
-        let derive = || {
-            let millis = unix_millis(self.received_at.into_std());
-            let number = self.id.into_parts().1 % NANOS_PER_MILLI;
-            millis
-                .saturating_mul(NANOS_PER_MILLI)
-                .saturating_add(number)
-        };
+        let derive = || nanos(unix_millis(self.received_at.into_std()), self.id);
         self.arrival.map_or_else(derive, NonZeroU64::get)
+    }
+
+    /// Returns a part of this message. It has its own ID, and arrives in the same millisecond.
+    #[must_use]
+    pub fn part(&self, payload: Bytes) -> Self {
+        let id = MessageId::next();
+        let millis = self.arrival_nanos() / NANOS_PER_MILLI;
+        Self {
+            payload,
+            is_part: true,
+            id,
+            arrival: NonZeroU64::new(nanos(millis, id)),
+            ..self.clone()
+        }
     }
 
     /// Pins the arrival time, so that it no longer depends on `received_at`, the ID or the clock.
@@ -45,6 +56,13 @@ impl Envelope {
             self.arrival = NonZeroU64::new(self.arrival_nanos().saturating_sub(age));
         }
     }
+}
+
+const fn nanos(millis: u64, id: MessageId) -> u64 {
+    let number = id.into_parts().1 % NANOS_PER_MILLI;
+    millis
+        .saturating_mul(NANOS_PER_MILLI)
+        .saturating_add(number)
 }
 
 /// Converts an instant to milliseconds since the Unix epoch.
