@@ -50,8 +50,8 @@ pub use self::forward::{ForwardHandle, ForwardedItem};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
-    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, RequestSettings,
-    RouteSettings, Unroutable,
+    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, ReportSettings,
+    RequestSettings, RouteSettings, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
@@ -384,6 +384,11 @@ impl Engine {
     /// at-least-once messages that their sources would not send again.
     pub fn drain(&self) {
         self.update(|shared, _| shared.core.drain());
+    }
+
+    /// Queues the messages that wait for the end of their topic's interval.
+    pub fn release_held(&self) {
+        self.update(|shared, now| shared.core.release_reports(None, now));
     }
 
     /// Closes the route. Spooled messages stay on disk, and the others return to their sources.

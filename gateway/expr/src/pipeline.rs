@@ -25,6 +25,8 @@ pub struct Expressions {
     pub destination: Vec<Expression>,
     /// The expressions in the template of the ordering key.
     pub ordering_key: Vec<Expression>,
+    /// The value whose changes the route reports.
+    pub on_change: Option<Expression>,
     /// The headers to compute, by name.
     pub headers: Vec<(String, Expression)>,
     /// The new payload.
@@ -65,6 +67,8 @@ pub struct Changes<'a> {
     pub name_values: Headers,
     /// Whether the ordering key cannot be built, because the message is a deletion.
     pub lacks_ordering_key: bool,
+    /// The encoded result of `on_change`, unless the message is a deletion.
+    pub reported_value: Option<Vec<u8>>,
     headers: Vec<(&'a str, Option<String>)>,
     /// The new payload and its media type.
     payload: Option<(Vec<u8>, &'a str)>,
@@ -97,6 +101,7 @@ impl Pipeline {
             split,
             destination,
             ordering_key,
+            on_change,
             headers,
             transform,
             ..
@@ -106,6 +111,7 @@ impl Pipeline {
             .chain(split)
             .chain(destination)
             .chain(ordering_key)
+            .chain(on_change)
             .chain(transform);
         let mut all = all.chain(headers.iter().map(|(_, expression)| expression));
         let mut reads = all.next()?.0.reads.clone();
@@ -195,6 +201,7 @@ impl Pipeline {
             split,
             destination,
             ordering_key,
+            on_change,
             headers,
             transform,
             ..
@@ -225,6 +232,11 @@ impl Pipeline {
         }
         changes.lacks_ordering_key =
             !run.name_values("ordering_key", ordering_key, &mut changes.name_values)?;
+        if let Some(on_change) = on_change.as_ref().filter(|_| !is_deletion) {
+            // Unlike JSON, CBOR can encode every number.
+            let encode = |value: &dyn Val| Ok(output::payload(value, true)?.0);
+            changes.reported_value = run.step(&"report.on_change", on_change, encode)?;
+        }
         let mut computed = Headers::new();
         for (name, expression) in headers {
             let value = run.step(

@@ -102,6 +102,7 @@ impl Config {
             (route.ordering != Ordering::None, "it sets `ordering`"),
             (route.ordering_key.is_some(), "it sets `ordering_key`"),
             (options.dedup.is_some(), "it sets `dedup`"),
+            (options.report.is_some(), "it sets `report`"),
             (
                 options
                     .rate_limit

@@ -194,6 +194,7 @@ impl RouteFilter for RuleFilter {
             // A queue's dead letter returns as it was, whichever route has filled the queue.
             let queue = envelope.headers.get(QUEUE_HEADER);
             if queue.is_some() && queue == self.weida_address.as_deref() {
+                rules::exempt_from_report(envelope);
                 return Ok(());
             }
             self.rules.remove_mark(route, envelope);

@@ -444,6 +444,7 @@ impl RouteRegistry {
 /// Gives a removed route time to deliver its messages, and then closes it.
 async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
     let (engine, ends) = (route.engine(), route.ends());
+    engine.release_held();
     let has_drained = async {
         // Shard 0 may have removed the route too, and then never accepts the messages.
         while timeout(FORWARD_CHECK, engine.finished()).await.is_err() {

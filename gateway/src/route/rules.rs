@@ -7,11 +7,13 @@ mod loops;
 
 use std::sync::Arc;
 
+use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_bridge::adapter::RouteStats;
+use weida_bridge::message::envelope::Sample;
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Route,
-    RouteId, Template,
+    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
+    ReservedNames, Route, RouteId, Template,
 };
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
@@ -30,6 +32,8 @@ pub struct RouteRules {
     /// The headers that the route removes, sets or computes. No sender's value of them passes.
     replaced_headers: HeaderNames,
     ordering_key: Option<Template>,
+    /// Whether the route has `report`.
+    reports: bool,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
 }
@@ -59,6 +63,7 @@ impl RouteRules {
                 .map(String::as_str)
                 .collect(),
             ordering_key: config.ordering_key.clone(),
+            reports: config.options.report.is_some(),
             changes_messages: config.options.transform.is_some()
                 || config.ordering_key.is_some()
                 || *headers != HeaderChanges::default(),
@@ -93,7 +98,9 @@ impl RouteRules {
         envelope: &mut Envelope,
         now: Instant,
     ) -> Result<(), (Outcome, Reason)> {
-        self.check_and_change(envelope, now, None)
+        self.check_and_change(envelope, now, None)?;
+        exempt_from_report(envelope);
+        Ok(())
     }
 
     /// Returns whether the route splits messages.
@@ -160,13 +167,39 @@ impl RouteRules {
         if is_unsplit || matches!(loop_check, Err((Outcome::Filtered, _))) {
             return loop_check;
         }
-        let changes = evaluated.transpose()?;
+        let mut changes = evaluated.transpose()?;
         loop_check?;
+        let has_topic = changes
+            .as_ref()
+            .is_none_or(|changes| !changes.lacks_ordering_key);
+        let value = changes
+            .as_mut()
+            .and_then(|changes| changes.reported_value.take());
         if self.changes_messages && !is_final {
             envelope
                 .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
         }
-        self.check_limits(envelope, now)
+        self.check_limits(envelope, now)?;
+        if self.reports && has_topic && !is_final {
+            self.set_sample(envelope, value.as_deref());
+        }
+        Ok(())
+    }
+
+    fn set_sample(&self, envelope: &mut Envelope, value: Option<&[u8]>) {
+        let name = self.route.destination_name(envelope, &ReservedNames::NONE);
+        let (topic, name) = (envelope.topic.as_str(), name.unwrap_or_default());
+        let key = envelope.ordering_key.as_deref().unwrap_or_default();
+        // A message that may be lost does not stand in for one that may not.
+        let class = [u8::from(envelope.at_most_once)];
+        let sample = Sample {
+            topic: digest(&[topic.as_bytes(), name.as_bytes(), key]),
+            value: value.map(|value| digest(&[value, &class])),
+            // The destination may have lost the value.
+            is_forced: Resent::of(envelope).is_some(),
+        };
+        envelope.pin_arrival();
+        envelope.set_sample(sample);
     }
 
     /// Removes the loop mark of `route` from a message that it has stored.
@@ -266,4 +299,23 @@ fn evaluate<'a>(
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
         Err(error) => Err((Outcome::Dropped(error.cause()), error.to_string().into())),
     }
+}
+
+/// Lets a message pass the route's `report`, even if its value is unchanged.
+pub(super) fn exempt_from_report(envelope: &mut Envelope) {
+    if let Some(mut sample) = envelope.sample() {
+        sample.is_forced = true;
+        envelope.set_sample(sample);
+    }
+}
+
+/// Hashes `fields` so that no sender can cause a collision.
+fn digest(fields: &[&[u8]]) -> u128 {
+    let mut hash = Sha256::new();
+    for field in fields {
+        hash.update((field.len() as u64).to_be_bytes());
+        hash.update(field);
+    }
+    let hash = hash.finalize();
+    u128::from_be_bytes(std::array::from_fn(|index| hash[index]))
 }

@@ -2,6 +2,7 @@
 
 mod expressions;
 mod moves;
+mod report;
 mod split;
 
 use std::sync::Arc;

@@ -67,6 +67,8 @@ pub struct RouteSettings {
     pub breaker: Option<BreakerSettings>,
     /// Deduplication by an ID that the sender chose.
     pub dedup: Option<DedupSettings>,
+    /// Report by exception, for the messages that have a [`sample`](crate::Envelope::sample).
+    pub report: Option<ReportSettings>,
     /// Bodies larger than `.0` bytes are streamed, at most `.1` at once.
     pub streaming: Option<(usize, usize)>,
     /// Whether every outcome is reported to the source without a retry, for tests of adapters.
@@ -103,6 +105,7 @@ impl Default for RouteSettings {
             tenant_rate: None,
             breaker: None,
             dedup: None,
+            report: None,
             streaming: None,
             pass_through: false,
             forwards: false,
@@ -199,4 +202,13 @@ pub struct DedupSettings {
     pub entries: usize,
     /// The header that holds the ID.
     pub header: Box<str>,
+}
+
+/// The settings for reporting by exception.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReportSettings {
+    /// The least time between two messages of a topic. It may be zero.
+    pub interval: Duration,
+    /// The most topics that are remembered.
+    pub max_topics: usize,
 }

@@ -23,6 +23,7 @@ mod forward;
 mod isolate;
 mod keys;
 mod order;
+mod report;
 mod spool;
 mod spool_lock;
 mod status;
@@ -41,6 +42,7 @@ pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::evidence::RouteEvidence;
 use self::keys::{Keys, Queue};
 use self::order::{Confirmation, SendOrder};
+use self::report::Reports;
 use self::spool::Spool;
 pub use self::status::Status;
 use self::timers::{Outage, RouteClock};
@@ -130,6 +132,7 @@ pub(crate) struct RouteCore {
     permit: dispatch::Permit,
     breaker: Option<CircuitBreaker>,
     dedup: Option<DedupCache>,
+    reports: Reports,
     clock: RouteClock,
     outage: Outage,
     next_tick: Option<Instant>,
@@ -261,6 +264,9 @@ struct Entry {
     accepted: Option<Box<Confirmation>>,
     /// Whether the message has been accepted ahead of an earlier one of its key.
     has_overtaken: bool,
+    /// Whether the row exists only because of [`report`], so that it is no reason to wait for a
+    /// subscriber.
+    has_row_for_report: bool,
     admitted_at: Instant,
     sent_at: Option<Instant>,
     /// The value of the route's `RouteClock` at admission.
@@ -279,6 +285,8 @@ struct Entry {
 enum State {
     /// Waiting to be appended to the spool.
     Spilling,
+    /// Waiting for the end of its topic's interval. See [`report`].
+    Held,
     /// In `ready`, or in the queue of its key.
     Queued,
     /// At the sink.
@@ -364,6 +372,7 @@ impl RouteCore {
             permit: dispatch::Permit::None,
             breaker: None,
             dedup: None,
+            reports: Reports::default(),
             clock: RouteClock::new(now),
             outage: Outage::default(),
             next_tick: None,
@@ -385,6 +394,8 @@ impl RouteCore {
         sink: SinkState,
         now: Instant,
     ) {
+        // The destination may be another one, which has no values yet.
+        self.reset_reports(now);
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
         if old.rate != new.rate {
@@ -444,6 +455,9 @@ impl RouteCore {
 
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
+        if self.phase == Phase::Draining {
+            self.release_reports(None, now);
+        }
         if !self.blocked.is_empty() {
             self.admit_backlogs(now);
         }
@@ -596,6 +610,7 @@ impl RouteCore {
             order: SendOrder::default(),
             accepted: None,
             has_overtaken: false,
+            has_row_for_report: false,
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,

@@ -1,6 +1,7 @@
 //! Tests of the engine through its handles, in virtual time.
 
 mod failures;
+mod report;
 mod simulation;
 
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 
 mod arrival;
 mod original;
+mod sample;
 mod session_row;
 
 use std::borrow::Cow;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
 pub use self::original::{Original, OriginalParts};
+pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
 use crate::message::body::Body;
 use crate::message::headers::Headers;

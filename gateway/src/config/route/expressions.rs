@@ -86,6 +86,11 @@ pub(super) fn compile_route(
     };
     let when = compile_key("when", options.when.as_ref(), Types::BOOL);
     let split = compile_key("split", options.split.as_ref(), Types::COLLECTION);
+    let on_change = options
+        .report
+        .as_ref()
+        .and_then(|report| report.on_change.as_ref());
+    let on_change = compile_key("report.on_change", on_change, Types::ANY);
     let transform = compile_key("transform", options.transform.as_ref(), Types::ANY);
     let headers = options.headers.compute.iter().filter_map(|(name, text)| {
         let key = format!("headers.compute.{name}");
@@ -117,6 +122,7 @@ pub(super) fn compile_route(
             draft.to.section.value(draft.sink.template_key),
         ),
         ordering_key: compile_template(ordering_key, section.value("ordering_key")),
+        on_change,
         headers,
         transform,
         lookup: lookup(draft, out),
@@ -215,8 +221,10 @@ fn check_withheld_headers(
         }
     };
     let computed = options.headers.compute.values();
+    let on_change = options.report.iter().flat_map(|report| &report.on_change);
     let texts = (options.when.iter().map(|text| ("when", text)))
         .chain(options.split.iter().map(|text| ("split", text)))
+        .chain(on_change.map(|text| ("report.on_change", text)))
         .chain(options.transform.iter().map(|text| ("transform", text)))
         .chain(computed.map(|text| ("headers.compute", text)));
     for (key, text) in texts {

@@ -16,6 +16,7 @@ mod table;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use weida_bridge::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, NativeDeadLetters,
@@ -23,14 +24,16 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{
-    BreakerSettings, DedupSettings, Ordering, Overflow, Rate, RequestSettings, RouteSettings,
+    BreakerSettings, DedupSettings, Ordering, Overflow, Rate, ReportSettings, RequestSettings,
+    RouteSettings,
 };
 use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
 pub use self::table::{
     Buffer, CircuitBreaker, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions,
-    DeadLetterTo, Dedup, EndTarget, HeaderChanges, Protobuf, RateLimit, Retry, RouteOptions,
+    DeadLetterTo, Dedup, EndTarget, HeaderChanges, Protobuf, RateLimit, Report, Retry,
+    RouteOptions,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
@@ -232,10 +235,12 @@ impl RouteConfig {
     }
 
     /// Returns the maximum number of payload bytes that the route buffers in memory, including
-    /// those being written to disk.
+    /// those being written to disk and those that wait for `report.min_interval`.
     #[must_use]
     pub fn max_buffered_bytes(&self) -> u64 {
-        let copies = 1 + u64::from(self.overflow == Overflow::Spill);
+        let report = self.options.report.as_ref();
+        let holds = report.is_some_and(|report| report.min_interval.is_some());
+        let copies = 1 + u64::from(self.overflow == Overflow::Spill) + u64::from(holds);
         (self.buffer.1 as u64).saturating_mul(copies)
     }
 
@@ -309,6 +314,12 @@ impl RouteConfig {
                 entries: dedup.entries.get(),
                 header: dedup.header.as_str().into(),
             }),
+            report: options.report.as_ref().map(|report| ReportSettings {
+                interval: report
+                    .min_interval
+                    .map_or(Duration::ZERO, |time| time.get()),
+                max_topics: report.max_topics.get(),
+            }),
             streaming: self.streaming(),
             ..RouteSettings::default()
         }
@@ -335,6 +346,7 @@ impl RouteConfig {
         // transmits slowly.
         let processes_in_sequence = self.ordering != Ordering::None
             || options.dedup.is_some()
+            || options.report.is_some()
             || options.circuit_breaker.is_some();
         let routes = self.alternatives.iter().chain([self]);
         let mut pipelines = routes.filter_map(|route| route.pipeline.as_deref());

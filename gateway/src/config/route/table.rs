@@ -47,6 +47,8 @@ pub struct RouteOptions {
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.
     pub transform: Option<String>,
+    /// Forwards a topic only when it has changed, or at most once per interval.
+    pub report: Option<Report>,
     /// Reads or writes payloads as Protocol Buffers.
     pub protobuf: Option<Protobuf>,
     /// Tables and other values that the route's expressions read as `lookup.NAME`.
@@ -113,6 +115,20 @@ pub struct RouteOptions {
     pub tenant: Option<String>,
     /// Allows the route to connect two tenants.
     pub cross_tenant: bool,
+}
+
+/// A route's report by exception. Other messages are acknowledged and count as filtered.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct Report {
+    /// A CEL expression, such as `json.temp` or `payload`. A message is forwarded only if the value
+    /// differs from the last one that was forwarded for its topic.
+    pub on_change: Option<String>,
+    /// The least time between two messages of a topic. At its end, the newest one is forwarded.
+    pub min_interval: Option<Time<1, YEAR>>,
+    /// Maximum number of remembered topics. The next message of a forgotten one is forwarded.
+    #[default(Count::new(100_000))]
+    pub max_topics: Count<1, 10_000_000>,
 }
 
 /// The message types of a route's Protocol Buffers.

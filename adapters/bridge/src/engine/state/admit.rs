@@ -179,7 +179,7 @@ impl RouteCore {
                     self.finish(index, Outcome::Unavailable, now);
                 }
                 State::InFlight { .. } => self.entries[index].recalled = entry.row == Row::None,
-                State::Spilling | State::DeadLettering => {}
+                State::Spilling | State::Held | State::DeadLettering => {}
             }
         }
         for message in self.remove_from_backlog(id, |message| message.envelope.redeliverable) {
@@ -400,7 +400,7 @@ impl RouteCore {
             (Admission::Spill { whole_route }, None) => self.spill(index, whole_route),
             (Admission::Queue | Admission::Wait, None) => {
                 self.spool.has_unspooled_entries = true;
-                self.enqueue(index, now);
+                self.enqueue_new(index, now);
             }
         }
     }
@@ -422,12 +422,13 @@ impl RouteCore {
             .saturating_add(settings.max_in_flight);
         let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
         let used = self.entries.len() - self.spool.spilling.len() - self.exempt_count;
+        let used = used - self.reports.held.len();
         limit.saturating_sub(used.max(self.open_requests))
     }
 
     pub(super) fn has_capacity(&self, size: usize) -> bool {
         let bytes = self.bytes - self.spool.spilling_bytes - self.exempt_bytes;
-        let bytes = bytes.max(self.request_bytes);
+        let bytes = (bytes - self.reports.held_bytes).max(self.request_bytes);
         self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }
 
@@ -487,7 +488,7 @@ impl RouteCore {
         match self.entries[index].state {
             State::Queued => self.dequeue(index, now),
             State::InFlight { .. } => self.leave_sink(index, false, now),
-            State::Spilling | State::DeadLettering => return,
+            State::Spilling | State::Held | State::DeadLettering => return,
         }
         let key = self.entries[index].key;
         self.finish(index, Outcome::Unavailable, now);

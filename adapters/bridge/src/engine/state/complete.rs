@@ -8,6 +8,7 @@ use tracing::{error, warn};
 
 use super::keys::{Keys, Queue, RetryWait, WaitCause};
 use super::order::Confirmation;
+use super::report::Reports;
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
@@ -362,7 +363,8 @@ impl RouteCore {
         }
         let cause = match class {
             OutcomeClass::NoSubscriber => {
-                let must_deliver = entry.row != Row::None || entry.retried;
+                let is_spooled = entry.row != Row::None && !entry.has_row_for_report;
+                let must_deliver = is_spooled || entry.retried;
                 let must_deliver = must_deliver && !self.is_at_most_once(&entry.envelope);
                 let outcome = match self.settings.on_unroutable {
                     Unroutable::Retry => None,
@@ -679,6 +681,9 @@ impl RouteCore {
         {
             outcome = accepted.outcome;
         }
+        if self.settings.report.is_some() && classify(&outcome) != OutcomeClass::Delivered {
+            self.forget_value(index);
+        }
         let envelope = &self.entries[index].envelope;
         if self.settings.keep_history && classify(&outcome) == OutcomeClass::Delivered {
             self.spool.add_to_history(Arc::clone(envelope));
@@ -735,6 +740,7 @@ impl RouteCore {
         let skipped = keys.states.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
         self.ready = Queue::default();
+        self.reports = Reports::default();
         self.last_sent.clear();
         self.dead_letters.clear();
         (self.in_flight, self.handover) = (0, None);

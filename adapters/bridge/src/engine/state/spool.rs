@@ -328,7 +328,7 @@ impl RouteCore {
         if !is_idle || !is_wanted || self.spool_locks > 0 {
             return None;
         }
-        let used = self.bytes - spool.spilling_bytes - self.exempt_bytes;
+        let used = self.bytes - spool.spilling_bytes - self.exempt_bytes - self.reports.held_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
             .free_slots()
@@ -403,7 +403,7 @@ impl RouteCore {
             self.leave_spilling(index);
             if is_next && !self.is_skipped(key) {
                 self.spool.cursor = seq + 1;
-                self.enqueue(index, now);
+                self.enqueue_new(index, now);
             } else {
                 self.unload(index);
             }
@@ -438,7 +438,7 @@ impl RouteCore {
             if self.is_expendable(&self.entries[index].envelope) {
                 self.spool.unwritten.remove(&(seq, index));
             }
-            self.enqueue(index, now);
+            self.enqueue_new(index, now);
         }
     }
 
@@ -534,7 +534,7 @@ impl RouteCore {
             } else {
                 Row::Written
             };
-            self.enqueue(index, now);
+            self.enqueue_new(index, now);
         }
         if let Some(key) = owner {
             self.refresh_key(key, now);

@@ -10,10 +10,11 @@ impl RouteCore {
     /// Writes the messages in memory to the spool, and then drops them from memory. Returns whether
     /// that is complete.
     pub(crate) fn unload_all(&mut self, now: Instant) -> bool {
+        self.release_reports(None, now);
         let may_spool = self.settings.can_spool || self.settings.overflow == Overflow::Spill;
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
-                State::Queued | State::Spilling => entry.envelope.body.is_none(),
+                State::Queued | State::Spilling | State::Held => entry.envelope.body.is_none(),
                 State::InFlight { .. } => !self.is_at_most_once(&entry.envelope) && !entry.recalled,
                 State::DeadLettering => false,
             };

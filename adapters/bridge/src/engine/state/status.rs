@@ -140,6 +140,7 @@ impl RouteCore {
         let in_memory = self
             .entries
             .iter()
+            .filter(|(_, entry)| entry.state != State::Held)
             .map(|(_, entry)| entry.envelope.received_at);
         in_memory
             .chain((self.spool.messages > 0).then_some(self.spool.oldest))

@@ -94,6 +94,7 @@ impl RouteCore {
             self.keys.timers.first().map(|(at, _)| *at),
             self.permit.wait_until(now),
             self.breaker.as_ref().and_then(CircuitBreaker::poll_timeout),
+            self.reports.held.first_key_value().map(|((at, _), _)| *at),
             self.spool.retry_at,
             self.dead_letters_retry_at,
         ];
@@ -110,6 +111,7 @@ impl RouteCore {
         if let Some(breaker) = &mut self.breaker {
             breaker.handle_timeout(now);
         }
+        self.release_reports(Some(now), now);
         self.spool.retry_at.take_if(|at| *at <= now);
         self.dead_letters_retry_at.take_if(|at| *at <= now);
         if self.next_tick.take_if(|at| *at <= now).is_some() {

@@ -1,0 +1,226 @@
+//! Report by exception: filters the messages whose value has not changed, and delays those that
+//! follow too soon after the previous one of their topic.
+//!
+//! ```text
+//! new --+-- unchanged ------------------------------> Filtered
+//!       +-- too soon --> Held --+-- a newer one ----> Filtered
+//!       |                       '-- interval ends --> Queued, or Filtered if unchanged
+//!       '-------------------------------------------> Queued
+//! ```
+//!
+//! A held message is written to the spool and then acknowledged, so that it neither blocks its source
+//! nor is lost. Nothing else is stored: forgetting a topic only causes an extra message.
+//!
+//! Intervals are measured between arrival times, so a backlog is thinned like live messages.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Phase, RouteCore, State};
+use crate::engine::ack::AckAction;
+use crate::message::outcome::Outcome;
+
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    topics: HashMap<u128, TopicState>,
+    /// The keys of `topics`, oldest first.
+    by_age: VecDeque<u128>,
+    /// The topic of each held entry, by the end of its wait and its index.
+    pub(super) held: BTreeMap<(Instant, usize), u128>,
+    /// The size of the held entries. They do not count toward the buffer.
+    pub(super) held_bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct TopicState {
+    /// An entry with a lower number has been decided, and is only being read from the spool again.
+    next_seq: u64,
+    /// The value that the destination has or will get.
+    value: Option<u128>,
+    /// The arrival time from which the next message may pass.
+    due: Duration,
+    held: Option<(Instant, usize)>,
+    /// The number and index of the forwarded entries that may still be in memory without a row.
+    forwarded: Vec<(u64, usize)>,
+}
+
+impl RouteCore {
+    /// Queues an entry that is next in line, unless the route's `report` filters or holds it.
+    pub(super) fn enqueue_new(&mut self, index: usize, now: Instant) {
+        let Some(settings) = self.settings.report else {
+            return self.enqueue(index, now);
+        };
+        let entry = &self.entries[index];
+        let Some(sample) = entry.envelope.sample() else {
+            // It may overwrite the value of any topic.
+            self.reset_reports(now);
+            return self.enqueue(index, now);
+        };
+        let (seq, topic) = (entry.seq, sample.topic);
+        let arrival = entry.envelope.arrival.map_or(0, |nanos| nanos.get());
+        let arrival = Duration::from_millis(arrival / 1_000_000);
+        // Earlier messages of the topic may be on disk, with values that are unknown here.
+        let skipped = self
+            .keys
+            .states
+            .get(&entry.key)
+            .and_then(|key| key.skipped.first());
+        let is_early = seq >= self.spool.cursor || skipped.is_some_and(|first| *first < seq);
+
+        let state = self.topic_state(topic, settings.max_topics, now);
+        if seq < state.next_seq {
+            return self.enqueue(index, now);
+        }
+        state.next_seq = seq + 1;
+        let (is_due, held) = (state.due <= arrival, state.held);
+        // A message that a crash may lose must not replace one that it may not.
+        let is_expendable = |index: usize| self.is_expendable(&self.entries[index].envelope);
+        let is_weaker = held.is_some_and(|(_, held)| is_expendable(index) && !is_expendable(held));
+        let is_forced = sample.is_forced || is_early;
+        let may_wait = !is_forced && self.phase == Phase::Running;
+        if is_due || is_weaker || !may_wait {
+            self.release_held(topic, now);
+        }
+        let state = self.reports.topics.entry(topic).or_default();
+        let is_unchanged = sample.value.is_some() && sample.value == state.value;
+        let wait = state.due.saturating_sub(arrival).min(settings.interval);
+        if is_unchanged && !is_forced && state.held.is_none() {
+            self.suppress(index, now);
+        } else if may_wait && (!wait.is_zero() || state.held.is_some()) {
+            state.due = arrival + wait;
+            self.hold(topic, index, now + wait, now);
+        } else {
+            state.value = sample.value.filter(|_| !is_early);
+            if !sample.is_forced {
+                state.due = arrival + settings.interval;
+            }
+            if !settings.interval.is_zero() {
+                let entries = &self.entries;
+                let is_live = |(seq, index): &(u64, usize)| {
+                    entries.get(*index).is_some_and(|entry| entry.seq == *seq)
+                };
+                state.forwarded.retain(is_live);
+                state.forwarded.push((seq, index));
+            }
+            self.enqueue(index, now);
+        }
+    }
+
+    fn topic_state(&mut self, topic: u128, max_topics: usize, now: Instant) -> &mut TopicState {
+        if !self.reports.topics.contains_key(&topic) {
+            if self.reports.topics.len() >= max_topics
+                && let Some(oldest) = self.reports.by_age.pop_front()
+            {
+                self.release_held(oldest, now);
+                self.reports.topics.remove(&oldest);
+            }
+            self.reports.by_age.push_back(topic);
+        }
+        self.reports.topics.entry(topic).or_default()
+    }
+
+    /// Holds an entry until `until`, or replaces the entry that its topic holds.
+    fn hold(&mut self, topic: u128, index: usize, until: Instant, now: Instant) {
+        let replaced = self.take_held(topic);
+        let until = replaced.map_or(until, |(until, _)| until);
+        let state = self.reports.topics.entry(topic).or_default();
+        state.held = Some((until, index));
+        let mut needs_rows = std::mem::take(&mut state.forwarded);
+        self.reports.held.insert((until, index), topic);
+        let entry = &mut self.entries[index];
+        entry.state = State::Held;
+        self.reports.held_bytes += entry.size;
+        needs_rows.push((entry.seq, index));
+
+        if let Some((_, replaced)) = replaced {
+            self.suppress(replaced, now);
+        }
+        let entry = &self.entries[index];
+        if self.is_expendable(&entry.envelope) {
+            if entry.source.is_some() {
+                self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
+            }
+        } else if self.settings.can_spool && self.spool.exists {
+            // After a crash, the spool is sent before what the source redelivers. The earlier messages
+            // need rows too, or one of them would arrive last.
+            for (seq, index) in needs_rows {
+                let entry = self.entries.get(index);
+                if entry.is_some_and(|entry| entry.seq == seq && self.may_get_row(entry)) {
+                    self.entries[index].has_row_for_report = true;
+                    self.request_row(index);
+                }
+            }
+        }
+        while self.reports.held_bytes > self.settings.buffer_bytes && self.release_first(None, now)
+        {
+        }
+    }
+
+    fn take_held(&mut self, topic: u128) -> Option<(Instant, usize)> {
+        let held = self.reports.topics.get_mut(&topic)?.held.take()?;
+        self.reports.held.remove(&held);
+        self.reports.held_bytes -= self.entries[held.1].size;
+        Some(held)
+    }
+
+    fn release_held(&mut self, topic: u128, now: Instant) {
+        let Some((_, index)) = self.take_held(topic) else {
+            return;
+        };
+        self.advance_clock(now);
+        let (state, entry) = (
+            self.reports.topics.entry(topic).or_default(),
+            &mut self.entries[index],
+        );
+        let value = entry.envelope.sample().and_then(|sample| sample.value);
+        if value.is_some() && value == state.value {
+            return self.suppress(index, now);
+        }
+        state.value = value;
+        state.due += self
+            .settings
+            .report
+            .map_or(Duration::ZERO, |settings| settings.interval);
+        // The route's `timeout` starts now.
+        (entry.clock, entry.admitted_at) = (self.clock.elapsed, now);
+        self.enqueue(index, now);
+    }
+
+    /// Releases the entry whose wait ends first, unless that is after `limit`.
+    fn release_first(&mut self, limit: Option<Instant>, now: Instant) -> bool {
+        let first = self.reports.held.first_key_value();
+        let first = first.filter(|((until, _), _)| limit.is_none_or(|limit| *until <= limit));
+        let topic = first.map(|(_, topic)| *topic);
+        topic
+            .inspect(|topic| self.release_held(*topic, now))
+            .is_some()
+    }
+
+    /// Releases the entries whose wait ends by `limit`, or all.
+    pub(crate) fn release_reports(&mut self, limit: Option<Instant>, now: Instant) {
+        while self.release_first(limit, now) {}
+    }
+
+    pub(super) fn reset_reports(&mut self, now: Instant) {
+        self.release_reports(None, now);
+        self.reports = Reports::default();
+    }
+
+    fn suppress(&mut self, index: usize, now: Instant) {
+        self.entries[index].state = State::Held;
+        self.finish(index, Outcome::Filtered, now);
+    }
+
+    /// Forgets the value of an entry's topic, because the destination does not get the entry.
+    pub(super) fn forget_value(&mut self, index: usize) {
+        let entry = &self.entries[index];
+        if entry.state != State::Held
+            && let Some(sample) = entry.envelope.sample()
+            && let Some(state) = self.reports.topics.get_mut(&sample.topic)
+        {
+            state.value = None;
+        }
+    }
+}
