@@ -48,6 +48,7 @@ use tracing::warn;
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
+pub(crate) use self::handlers::dry_run::TestMessage;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
 

@@ -3,8 +3,10 @@
 //! A method that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 use std::fmt::Display;
+use std::net::TcpStream;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
@@ -44,6 +46,22 @@ impl AdminArgs {
             token_file: token_file.map(Path::to_owned),
             ..Self::default()
         }
+    }
+
+    /// Returns whether the arguments name a gateway, or the configured one accepts a connection.
+    pub(super) fn finds_gateway(&self, global: &GlobalArgs) -> bool {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+
+        if self.url.is_some() || self.shard.is_some() {
+            return true;
+        }
+        let admin = admin_location(&config_input(global.running_config_file()));
+        admin
+            .socket
+            .is_some_and(|socket| std::os::unix::net::UnixStream::connect(socket).is_ok())
+            || admin
+                .bind
+                .is_ok_and(|bind| TcpStream::connect_timeout(&reachable(bind), TIMEOUT).is_ok())
     }
 }
 

@@ -22,6 +22,7 @@ mod ports;
 mod publish;
 mod queues;
 mod reload;
+mod route_test;
 mod routes;
 mod run;
 mod sessions;

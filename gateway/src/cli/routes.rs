@@ -1,15 +1,11 @@
 //! `routes`: inspects and controls the routes of a running gateway.
 
-use std::path::PathBuf;
-
 use clap::{Args, Subcommand};
-use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::publish::{MAX_PAYLOAD_BYTES, parse_header, read_payload};
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, shards, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, route_test, shards, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -43,8 +39,9 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Show how a route would handle a message, step by step, without sending it.
-    Test(Test),
+    /// Show how a route would handle a message, or run a file of tests. Nothing is sent, and no
+    /// gateway has to run.
+    Test(route_test::Arguments),
     /// Resend recently delivered messages that are still within `store.replay_window`.
     Replay {
         /// Route name.
@@ -58,32 +55,12 @@ enum Command {
     Dead(dead_letter::Command),
 }
 
-#[derive(Debug, Args)]
-struct Test {
-    /// Route name.
-    name: String,
-    /// Topic, subject or routing key of the message at the source.
-    #[arg(long, short, value_name = "TOPIC")]
-    topic: String,
-    /// Payload as text. Default: an empty payload.
-    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
-    message: Option<String>,
-    /// File that contains the payload, or `-` for standard input. Above 500 KiB, only the size of
-    /// a file is used.
-    #[arg(long, value_name = "FILE", conflicts_with = "message")]
-    payload: Option<PathBuf>,
-    /// Content type of the message.
-    #[arg(long, value_name = "TYPE")]
-    content_type: Option<String>,
-    /// Message header. Can be repeated.
-    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
-    header: Vec<[String; 2]>,
-    /// Name of the publishing user, for routes that use `{user}` or `principal`.
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
-}
-
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    if let Command::Test(test) = &arguments.command
+        && (test.is_offline() || !arguments.admin.finds_gateway(global))
+    {
+        return route_test::run_offline(global, test);
+    }
     // This command does not validate the configuration; it can only fail to find the gateway.
     let client = AdminClient::new(global, &arguments.admin)
         .map_err(|code| if code == INVALID { FAILED } else { code })?;
@@ -98,7 +75,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         Command::Resume { name } => client
             .total(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
-        Command::Test(message) => test(&client, message),
+        Command::Test(test) => route_test::run_online(&client, test),
         Command::Replay { name, since } => {
             let path = format!(
                 "{}?since={}",
@@ -143,39 +120,6 @@ fn line(route: &Value) -> String {
         count("queued"),
         super::status::stored_dead_letters(route),
     )
-}
-
-fn test(client: &AdminClient, test: &Test) -> Result<u8, u8> {
-    let file = test.payload.as_deref();
-    let size = file
-        .and_then(|file| file.metadata().ok())
-        .map(|file| file.len());
-    let large_size = size.filter(|size| *size > MAX_PAYLOAD_BYTES);
-    if large_size.is_some() {
-        terminal::note("the file is too large to send; testing with zero bytes of its size");
-    }
-    let payload = file
-        .filter(|_| large_size.is_none())
-        .map(read_payload)
-        .transpose()?;
-    let message = json!({
-        "topic": test.topic,
-        "payload": test.message,
-        "payload_hex": payload.map(|bytes| HEXLOWER.encode(&bytes)),
-        "payload_bytes": large_size.unwrap_or(0),
-        "content_type": test.content_type,
-        "meta": test.header,
-        "user": test.user,
-    });
-    let result = client.json(
-        Method::Post(&message.to_string()),
-        &route_path(&test.name, ":test"),
-    )?;
-    terminal::out(format!("{result:#}"));
-    Ok(match result["result"].as_str() {
-        Some("sent") => OK,
-        _ => FAILED,
-    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 mod bridge;
 mod import;
 mod init;
+mod route_test;
 
 use std::io::Write as _;
 use std::path::Path;

@@ -1,6 +1,8 @@
 //! Shows how a route would handle a message, without sending it.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE as HEX;
@@ -14,7 +16,6 @@ use weida_expr::{Pipeline, Step};
 use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
 use crate::config::{DeadLetterTo, RouteConfig};
-use crate::route::RouteHandle;
 use crate::route::rules::RouteRules;
 
 /// Maximum payload size of a test message.
@@ -40,6 +41,8 @@ pub(crate) struct TestMessage {
     meta: Vec<(String, String)>,
     /// Name of the publishing user, for routes whose template uses it.
     user: Option<String>,
+    /// Arrival time in UTC, such as `2026-01-01T00:00:00Z`. The default is now.
+    received_at: Option<String>,
 }
 
 /// How the route would handle the test message.
@@ -68,7 +71,7 @@ pub(crate) struct TestResult {
     /// first part that is not sent, if any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(no_recursion)]
-    parts: Vec<TestResult>,
+    parts: Vec<Self>,
 }
 
 /// One evaluated expression.
@@ -187,8 +190,7 @@ impl TestMessage {
         }
     }
 
-    pub(super) fn run(mut self, route: &RouteHandle) -> Result<TestResult, Problem> {
-        let config = route.config();
+    pub(crate) fn run(mut self, config: &RouteConfig) -> Result<TestResult, Problem> {
         let payload = self.take_payload(config)?;
         let syntax = config.route.source_syntax;
         if !config.subscribes_to(&self.topic) {
@@ -198,6 +200,16 @@ impl TestMessage {
         let now = Instant::now();
         let mut envelope = Envelope::new(Topic::new(syntax, self.topic), payload, now);
         envelope.content_type = self.content_type.map(Into::into);
+        if let Some(text) = &self.received_at {
+            let time = humantime::parse_rfc3339(text);
+            let time = time
+                .map_err(|error| Problem::malformed(format!("invalid `received_at`: {error}")))?;
+            let nanos = time
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_nanos();
+            envelope.arrival = NonZeroU64::new(u64::try_from(nanos).unwrap_or(u64::MAX).max(1));
+        }
         for (name, value) in &self.meta {
             let pushed = envelope.headers.push(name, value);
             pushed.map_err(|error| Problem::malformed(error.to_string()))?;
@@ -236,7 +248,15 @@ impl TestMessage {
                 "the parts are too large to list; test fewer",
             ));
         }
-        let parts: Vec<_> = parts.map(apply).collect();
+        // The digits that make the times of parts distinct would differ from run to run.
+        let arrival = envelope.arrival;
+        let parts = parts.map(|part| {
+            apply(Envelope {
+                arrival: arrival.or(part.arrival),
+                ..part
+            })
+        });
+        let parts: Vec<_> = parts.collect();
         let failed = parts.iter().find(|part| part.result != "sent");
         Ok(TestResult {
             result: failed.map_or("sent", |part| &part.result).to_owned(),

@@ -404,5 +404,5 @@ pub(in crate::admin) fn test(
     route: &RouteHandle,
     message: TestMessage,
 ) -> Result<Json<TestResult>, Problem> {
-    message.run(route).map(Json)
+    message.run(route.config()).map(Json)
 }

@@ -1,0 +1,330 @@
+//! `routes test`: shows how a route would handle a message, or compares that with a file of tests.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::admin_client::{AdminClient, as_array, percent_encode, report_problem};
+use super::http::Method;
+use super::publish::{MAX_PAYLOAD_BYTES, parse_header, read_payload};
+use super::{FAILED, GlobalArgs, OK, terminal};
+use crate::admin::TestMessage;
+use crate::admin::problem::Problem;
+use crate::config::Config;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Route name.
+    #[arg(required_unless_present = "file")]
+    name: Option<String>,
+    /// Topic, subject or routing key of the message at the source.
+    #[arg(long, short, value_name = "TOPIC", required_unless_present = "file")]
+    topic: Option<String>,
+    /// Payload as text. Default: an empty payload.
+    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<String>,
+    /// File that contains the payload, or `-` for standard input. Above 500 KiB, only the size of
+    /// a file is used.
+    #[arg(long, value_name = "FILE", conflicts_with = "message")]
+    payload: Option<PathBuf>,
+    /// Content type of the message.
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Message header. Can be repeated.
+    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
+    header: Vec<[String; 2]>,
+    /// Name of the publishing user, for routes that use `{user}` or `principal`.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Test the configuration file even if a gateway is running.
+    #[arg(long)]
+    offline: bool,
+    /// TOML file of inputs and expected outputs to test against the configuration file.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["name", "topic", "message", "payload", "content_type", "header", "user"]
+    )]
+    file: Option<PathBuf>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TestFile {
+    test: Vec<TestCase>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TestCase {
+    name: Option<String>,
+    route: String,
+    input: Input,
+    /// The messages that the route sends. `None` accepts any.
+    output: Option<Vec<Output>>,
+    result: Option<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+struct Input {
+    topic: String,
+    payload: Option<String>,
+    payload_hex: Option<String>,
+    content_type: Option<String>,
+    #[serde(default, skip_serializing)]
+    headers: BTreeMap<String, String>,
+    user: Option<String>,
+    received_at: Option<String>,
+}
+
+/// The fields of a sent message that a test compares.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Output {
+    topic: Option<String>,
+    payload: Option<String>,
+    payload_hex: Option<String>,
+    content_type: Option<String>,
+    headers: Option<BTreeMap<String, String>>,
+    ordering_key: Option<String>,
+}
+
+impl Arguments {
+    pub(super) const fn is_offline(&self) -> bool {
+        self.offline || self.file.is_some()
+    }
+
+    fn message(&self) -> Result<Value, u8> {
+        let file = self.payload.as_deref();
+        let size = file
+            .and_then(|file| file.metadata().ok())
+            .map(|file| file.len());
+        let large_size = size.filter(|size| *size > MAX_PAYLOAD_BYTES);
+        if large_size.is_some() {
+            terminal::note("the file is too large to send; testing with zero bytes of its size");
+        }
+        let payload = file
+            .filter(|_| large_size.is_none())
+            .map(read_payload)
+            .transpose()?;
+        Ok(json!({
+            "topic": self.topic,
+            "payload": self.message,
+            "payload_hex": payload.map(|bytes| HEXLOWER.encode(&bytes)),
+            "payload_bytes": large_size.unwrap_or(0),
+            "content_type": self.content_type,
+            "meta": self.header,
+            "user": self.user,
+        }))
+    }
+}
+
+/// Tests one message against the active configuration of a running gateway.
+pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
+    let name = percent_encode(arguments.name.as_deref().unwrap_or_default());
+    let body = arguments.message()?.to_string();
+    let result = client.json(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
+    Ok(print_result(&result))
+}
+
+/// Tests one message or a file against the configuration file.
+pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    if !arguments.is_offline() {
+        terminal::note(format!(
+            "no gateway is running; testing {}",
+            global.file().display()
+        ));
+    }
+    let (config, _warnings) = global.load()?;
+    if let Some(file) = &arguments.file {
+        return run_file(&config, file);
+    }
+    let result = evaluate(
+        &config,
+        arguments.name.as_deref().unwrap_or_default(),
+        arguments.message()?,
+    );
+    Ok(print_result(
+        &result.map_err(|problem| report_problem(&json!(problem)))?,
+    ))
+}
+
+fn print_result(result: &Value) -> u8 {
+    terminal::out(format!("{result:#}"));
+    if result["result"] == "sent" {
+        OK
+    } else {
+        FAILED
+    }
+}
+
+/// Returns what the admin API would return for a message.
+fn evaluate(config: &Config, name: &str, message: Value) -> Result<Value, Problem> {
+    let mut routes = config.routes.iter().chain(&config.disabled_routes);
+    let route = routes.find(|route| route.route.id.as_str() == name);
+    let route = route.ok_or_else(|| Problem::unknown("route", name))?;
+    let message = TestMessage::deserialize(message);
+    let message = message.map_err(|error| Problem::malformed(error.to_string()))?;
+    Ok(json!(message.run(route)?))
+}
+
+fn run_file(config: &Config, file: &Path) -> Result<u8, u8> {
+    let invalid =
+        |error: &dyn std::fmt::Display| terminal::usage(format!("{}: {error}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+    let tests = toml::from_str::<TestFile>(&text)
+        .map_err(|error| invalid(&error))?
+        .test;
+    if tests.is_empty() {
+        return Err(invalid(&"it has no `[[test]]`"));
+    }
+    let mut failed = 0;
+    for (number, test) in (1..).zip(&tests) {
+        let differences = test.run(config);
+        let verdict = if differences.is_empty() {
+            "ok    "
+        } else {
+            "FAILED"
+        };
+        let name = test
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("test {number}"));
+        let details = String::from_iter(differences.iter().map(|line| format!("\n  {line}")));
+        terminal::out(format!("{verdict} {}: {name}{details}", test.route));
+        failed += usize::from(!differences.is_empty());
+    }
+    terminal::out(format!("{} passed, {failed} failed", tests.len() - failed));
+    Ok(if failed == 0 { OK } else { FAILED })
+}
+
+/// Returns the lines that show an expected and an actual value.
+fn difference(field: &str, expected: &Value, actual: &Value) -> [String; 3] {
+    [
+        field.to_owned(),
+        format!("- {expected}"),
+        format!("+ {actual}"),
+    ]
+}
+
+impl TestCase {
+    /// Returns the lines that describe how the route differs from the test.
+    fn run(&self, config: &Config) -> Vec<String> {
+        let mut input = json!(self.input);
+        input["meta"] = json!(Vec::from_iter(&self.input.headers));
+        let result = match evaluate(config, &self.route, input.clone()) {
+            Ok(result) => result,
+            Err(problem) => {
+                return vec![
+                    json!(problem)["detail"]
+                        .as_str()
+                        .unwrap_or_default()
+                        .to_owned(),
+                ];
+            }
+        };
+        let expected = match (&self.result, self.output.as_deref()) {
+            (Some(result), _) => result.as_str(),
+            (None, Some([])) => "filtered",
+            (None, Some(_)) => "sent",
+            (None, None) => return vec!["the test needs `output` or `result`".to_owned()],
+        };
+        let mut lines = Vec::new();
+        if result["result"] != expected {
+            lines.extend(difference("result", &json!(expected), &result["result"]));
+            lines.extend(
+                result["reason"]
+                    .as_str()
+                    .map(|reason| format!("  {reason}")),
+            );
+            return lines;
+        }
+        let Some(outputs) = &self.output else {
+            return lines;
+        };
+        let messages = match as_array(&result["parts"]) {
+            [] => std::slice::from_ref(&result),
+            parts => parts,
+        };
+        let sent = Vec::from_iter(
+            messages
+                .iter()
+                .filter(|message| message["result"] == "sent"),
+        );
+        if sent.len() != outputs.len() {
+            lines.extend(difference(
+                "number of outputs",
+                &json!(outputs.len()),
+                &json!(sent.len()),
+            ));
+        }
+        for (number, (output, sent)) in (1..).zip(outputs.iter().zip(sent)) {
+            for (field, expected, actual) in output.fields(sent, &input) {
+                if expected != actual {
+                    lines.extend(difference(
+                        &format!("output {number}: {field}"),
+                        &expected,
+                        &actual,
+                    ));
+                }
+            }
+        }
+        lines
+    }
+}
+
+impl Output {
+    /// Returns the name, the expected value and the value in `sent` of each field that is given.
+    fn fields(&self, sent: &Value, input: &Value) -> Vec<(&'static str, Value, Value)> {
+        // A result has no payload if the route leaves it unchanged.
+        let bytes = |message: &Value| match message["payload"].as_str() {
+            Some(text) => Some(text.as_bytes().to_vec()),
+            None => HEXLOWER
+                .decode(message["payload_hex"].as_str()?.to_lowercase().as_bytes())
+                .ok(),
+        };
+        let payload = bytes(sent).or_else(|| bytes(input)).unwrap_or_default();
+        // Objects and arrays are equal whatever their spacing and the order of their keys.
+        let parse = |text: &str| {
+            let json = serde_json::from_str::<Value>(text).ok();
+            json.filter(|json| json.is_object() || json.is_array())
+                .unwrap_or_else(|| text.into())
+        };
+        let headers = as_array(&sent["meta"]).iter().rev();
+        let headers = headers.filter_map(|pair| Some((pair[0].as_str()?, &pair[1])));
+        let hex = self.payload_hex.as_deref().map(str::to_lowercase);
+        let fields = [
+            ("topic", json!(self.topic), sent["name"].clone()),
+            (
+                "payload",
+                json!(self.payload.as_deref().map(parse)),
+                parse(&String::from_utf8_lossy(&payload)),
+            ),
+            ("payload_hex", json!(hex), HEXLOWER.encode(&payload).into()),
+            (
+                "content_type",
+                json!(self.content_type),
+                sent["content_type"].clone(),
+            ),
+            (
+                "headers",
+                json!(self.headers),
+                json!(headers.collect::<BTreeMap<_, _>>()),
+            ),
+            (
+                "ordering_key",
+                json!(self.ordering_key),
+                sent["ordering_key"].clone(),
+            ),
+        ];
+        fields
+            .into_iter()
+            .filter(|(_, expected, _)| !expected.is_null())
+            .collect()
+    }
+}
