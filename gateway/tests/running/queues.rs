@@ -698,3 +698,23 @@ async fn resend_reaches_a_subscription_once_across_restarts() {
     let consumer = hub.try_consumer(tls, "/events", Some("site")).await;
     expect(&consumer.unwrap(), "2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sender_gives_way_to_a_full_set_of_headers() {
+    let hub = Hub::run(&format!(
+        "{MQTT}[[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+        to = {{ weida = '/jobs', pattern = 'queue' }}"
+    ));
+    // The QoS is one more header.
+    let properties = b"\x26\0\x01k\0\0".repeat(31);
+    let mut client = hub.gateway.client("a");
+    client.send(
+        0x32,
+        &[&b"\0\x01t\0\x01\xBA\x01"[..], &properties, b"1"].concat(),
+    );
+    client.receive(0x40);
+    let consumer = hub.consumer("/jobs").await;
+    let message = expect(&consumer, "1").await;
+    assert_eq!(message.meta().headers().count(), 32);
+    assert!(message.meta().principal().is_none());
+}
