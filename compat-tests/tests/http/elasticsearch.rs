@@ -42,6 +42,7 @@ impl Index {
                 _ if reading["n"].is_string() => Some((400, "document_parsing", MAPPING_ERROR)),
                 Some("queue") => Some((429, "es_rejected_execution", "rejected execution")),
                 Some("shard") => Some((503, "unavailable_shards", "primary shard is not active")),
+                Some("closed") => Some((400, "index_closed", "closed")),
                 Some("block") => Some((403, "cluster_block", "index [readings] blocked")),
                 _ if self.documents.contains_key(&id) => {
                     Some((409, "version_conflict_engine", "document already exists"))
@@ -139,7 +140,8 @@ async fn index_through_failures(changes: &[(&str, &str)], failures: &[&str]) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_item_of_a_bulk_response_decides_about_its_message() {
-    let index = index_through_failures(&[], &["queue", "shard", "block", "response"]).await;
+    let failures = ["queue", "shard", "closed", "block", "response"];
+    let index = index_through_failures(&[], &failures).await;
     let (_, document) = index.lock().unwrap().documents.pop_first().unwrap();
     assert_eq!(document["topic"], "plant/7");
     assert!(document["@timestamp"].as_str().unwrap().starts_with("20"));
@@ -155,5 +157,5 @@ async fn errors_are_noticed_in_a_bulk_request_that_a_transform_builds() {
 headers.content_type = "application/x-ndjson""#,
         ),
     ];
-    index_through_failures(&changes, &["queue", "shard"]).await;
+    index_through_failures(&changes, &["queue", "shard", "closed"]).await;
 }

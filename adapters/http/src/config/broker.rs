@@ -29,14 +29,18 @@ use crate::codec::is_framing;
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The default `outcome` of the batch format `elasticsearch`. The ID of a document is its
+/// Selects the result of a message in the batch format `elasticsearch`. The ID of a document is its
 /// idempotency key, so a conflict means that an earlier attempt has stored it.
-const BULK_ITEM_OUTCOME: &str = r#"[response.items[index].create].map(result, {
-    "status": result.status == 409 ? 200 : result.status,
+const BULK_ITEM: &str = r#"response.items[index].create.status == 409 ? {"status": 200}
+    : [response.items[index].create]"#;
+/// Selects the failed actions of any other request to `_bulk`.
+const BULK_FAILURES: &str = r#"!body.matches('"errors" *: *true') ? {"status": 200} : response.items
+    .map(entry, entry.map(action, entry[action])[0]).filter(result, has(result.error))"#;
+/// Converts the first selected result to an outcome. Elasticsearch also reports a closed index or a
+/// missing pipeline as 400, so only an error of parsing or mapping is certainly the document's.
+const BULK_OUTCOME: &str = r#".map(result, {
+    "status": result.status == 400 && !result.error.type.matches("pars|mapp") ? 500 : result.status,
     "error": result.?error.?reason.orValue("")})[0]"#;
-/// The default `outcome` for other requests to `_bulk`: that of the first action that has failed.
-const BULK_OUTCOME: &str = r#"!body.matches('"errors" *: *true') ? {"status": 200} : response.items
-    .map(entry, entry.map(action, entry[action])[0]).filter(result, has(result.error))[0]"#;
 
 /// The keys that an HTTP server has in addition to those of all brokers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -289,10 +293,11 @@ impl SinkConfig {
         let base = resource.split('?').next().unwrap_or_default();
         let path = self.path_and_query().map_or(base, |(path, _)| path);
         let default = match self.is_elasticsearch() {
-            true => Some(BULK_ITEM_OUTCOME),
-            false => path.ends_with("/_bulk").then_some(BULK_OUTCOME),
+            true => Some(BULK_ITEM),
+            false => path.ends_with("/_bulk").then_some(BULK_FAILURES),
         };
-        self.outcome.as_deref().or(default).map(str::to_owned)
+        let default = default.map(|results| format!("{results}{BULK_OUTCOME}"));
+        self.outcome.clone().or(default)
     }
 
     /// Validates the keys, and applies the defaults that depend on others. `section` is the `to`
