@@ -30,17 +30,36 @@ impl Precision {
         }))
     }
 
-    /// Returns `line` with the message's arrival time, if it is one point without a timestamp.
-    pub(super) fn add_timestamp(self, line: &[u8], envelope: &Envelope) -> Option<Vec<u8>> {
-        let line = line.trim_ascii_end();
-        let last = &line[line.iter().rposition(|byte| *byte == b' ')? + 1..];
-        // Without a timestamp, a point ends with a field, or with the rest of a quoted value.
-        let ends_with_field = last.contains(&b'=') || last.ends_with(b"\"");
-        (ends_with_field && !line.contains(&b'\n')).then(|| {
-            let timestamp = format!(" {}", envelope.arrival_nanos() / self.0);
-            [line, timestamp.as_bytes()].concat()
-        })
+    /// Returns `payload` with the message's arrival time added to each point that has no timestamp.
+    /// Returns `None` if there is no such point, or if a line break may be part of a quoted value.
+    pub(super) fn add_timestamp(self, payload: &[u8], envelope: &Envelope) -> Option<Vec<u8>> {
+        let text = str::from_utf8(payload).ok()?.trim_ascii_end();
+        let mut before_breaks = text.rsplit('\n').skip(1);
+        if before_breaks.any(ends_in_quotes) || !text.lines().any(lacks_timestamp) {
+            return None;
+        }
+        let timestamp = envelope.arrival_nanos() / self.0;
+        let lines = text.lines().map(|line| match lacks_timestamp(line) {
+            true => format!("{} {timestamp}", line.trim_ascii_end()),
+            false => line.to_owned(),
+        });
+        Some(Vec::from_iter(lines).join("\n").into())
     }
+}
+
+/// Without a timestamp, a point ends with a field, or with the rest of a quoted value.
+fn lacks_timestamp(line: &str) -> bool {
+    let last = line.trim_ascii_end().rsplit_once(' ');
+    last.is_some_and(|(_, last)| last.contains('=') || last.ends_with('"'))
+}
+
+fn ends_in_quotes(line: &str) -> bool {
+    let quotes = line
+        .replace(r"\\", "")
+        .replace("\\\"", "")
+        .matches('"')
+        .count();
+    !quotes.is_multiple_of(2)
 }
 
 #[cfg(test)]
@@ -79,6 +98,11 @@ mod tests {
             ("m,t=a\\ b v=\"a 1\"", Some("m,t=a\\ b v=\"a 1\" 7")),
             ("m v=1 -5", None),
             ("m v=\"a\nb\"", None),
+            ("m v=\"a\\\"\nb\"", None),
+            (
+                "a v=\"x\"\r\nb v=2 5\nc v=3",
+                Some("a v=\"x\" 7\nb v=2 5\nc v=3 7"),
+            ),
             ("21.5", None),
         ] {
             let stamped = Precision(1_000).add_timestamp(line.as_bytes(), &envelope);
