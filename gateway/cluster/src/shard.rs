@@ -34,6 +34,10 @@ pub trait ShardStorage: Send + Sync + Debug {
     /// Fails if the log's settings are invalid.
     fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError>;
 
+    /// Moves the shard's closed copy to a place where it is not deleted, because an operator has
+    /// replaced the log, possibly with less than the copy has.
+    fn set_aside(&self, shard: usize) -> BoxFuture<'_, Result<(), ClusterError>>;
+
     /// Replaces the shard's local copy with an empty one. The earlier copy may still be closing.
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>>;
 }
@@ -139,6 +143,13 @@ impl ShardTask {
             status.report(verified.as_ref().err().map(ToString::to_string));
             match verified {
                 Ok(Some(generation)) => {
+                    if checkpoints
+                        .copy
+                        .is_some_and(|copy| copy.generation < generation)
+                    {
+                        self.storage.set_aside(shard).await?;
+                        roster.lock().checkpoints[shard].copy = None;
+                    }
                     let start = Checkpoint {
                         generation,
                         ..Checkpoint::default()

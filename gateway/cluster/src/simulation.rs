@@ -69,6 +69,8 @@ struct ShardHistory {
     takeovers: usize,
     /// The number of local copies that were created.
     copies: usize,
+    /// The gateways that have set their copy aside.
+    set_aside: Vec<usize>,
     /// The latest local copy of each gateway.
     latest_copies: BTreeMap<usize, Arc<MemoryStore>>,
 }
@@ -235,6 +237,11 @@ impl Links for Site {
 impl ShardStorage for Site {
     fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
         Ok(self.log(shard))
+    }
+
+    fn set_aside(&self, shard: usize) -> BoxFuture<'_, Result<(), ClusterError>> {
+        self.world.lock().shards[shard].set_aside.push(self.gateway);
+        Box::pin(async { Ok(()) })
     }
 
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {

@@ -39,8 +39,8 @@ enum Command {
         #[arg(long)]
         replace: bool,
     },
-    /// Restore the shards whose stream has lost records from this gateway's copies. The gateways
-    /// can keep running.
+    /// Restore the shards whose stream has lost records from this gateway's copies. All gateways
+    /// should be running.
     Recover {
         /// Also continue the shards of which this gateway has no complete copy, with what remains.
         #[arg(long)]

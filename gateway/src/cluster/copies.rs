@@ -132,8 +132,24 @@ impl LocalCopies {
             metrics = metrics.with_label("shard", shard.to_string());
         }
         let settings = slot.settings.clone();
+        let (file, saved) = (
+            recovery::file(&self.config, &self.cluster),
+            Arc::clone(&self.saved),
+        );
         // The thread holds the permit, because it keeps running if this future is dropped.
         let opening = spawn_blocking(move || {
+            {
+                // After a crash, the new copy must not count as complete.
+                let mut saved = saved.lock();
+                *saved = recovery::load(&file);
+                if saved
+                    .get_mut(shard)
+                    .and_then(|shard| shard.copy.take())
+                    .is_some()
+                {
+                    recovery::save(&file, &saved)?;
+                }
+            }
             delete(&settings.path)?;
             let store = log::open(&settings, &metrics);
             let store = store.map_err(|error| io::Error::other(logging::error_chain(&error)))?;
@@ -150,6 +166,24 @@ impl LocalCopies {
 impl ShardStorage for LocalCopies {
     fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
         open_log(&self.config, &self.cluster, LogPart::Shard(shard))
+    }
+
+    fn set_aside(&self, shard: usize) -> BoxFuture<'_, Result<(), ClusterError>> {
+        let parent = self.config.store.path.with_added_extension("replaced");
+        let (slot, kept) = (
+            &self.slots[shard],
+            self.cluster.shard_folder(&parent, shard),
+        );
+        let rename = async move {
+            let _permit = slot.close().await?;
+            if slot.settings.path.exists() {
+                drop(tokio::fs::remove_dir_all(&kept).await);
+                log::create_private_dir(&parent)?;
+                tokio::fs::rename(&slot.settings.path, kept).await?;
+            }
+            Ok(())
+        };
+        Box::pin(async move { Ok(rename.await.map_err(StoreError::Io)?) })
     }
 
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {

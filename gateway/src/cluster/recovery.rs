@@ -13,7 +13,7 @@ use weida_cluster::{Checkpoints, ClusterError, Profile, SHARDS_SETTING};
 use super::open_log;
 use super::transfer::member;
 use crate::config::{ClusterConfig, Config, StoreSettings};
-use crate::process::{RunError, storage_failure};
+use crate::process::{DataDir, RunError, storage_failure};
 use crate::storage;
 
 /// Returns the file with the checkpoints of all shards, as JSON.
@@ -43,6 +43,11 @@ pub(crate) async fn recover(
     accepts_loss: bool,
     report: impl Fn(usize, &str),
 ) -> Result<usize, RunError> {
+    if !accepts_loss && DataDir::lock(&config.gateway.data_dir).is_ok() {
+        let reason = "this gateway does not run, so it cannot know whether another has a later copy; \
+                      start all gateways first";
+        return Err(RunError::fatal(reason.into()));
+    }
     let (saved, mut remaining) = (load(&file(config, cluster)), 0);
     for shard in 0..cluster.shards.get() {
         let log = open_log(config, cluster, LogPart::Shard(shard))?;

@@ -462,6 +462,8 @@ async fn accepted_loss_is_not_reported_again_by_a_gateway_that_was_stopped() {
         assert_eq!(cluster.restore(0, false).await, is_deleted);
         cluster.start(0);
         cluster.settle().await;
+        let set_aside = &cluster.world.lock().shards[0].set_aside;
+        assert!(set_aside == &[0, 1] || set_aside == &[1, 0]);
     }
 }
 

@@ -418,10 +418,20 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     first.expect(STATUS, "cluster recover").await;
 
     first.configure(&key, &servers, TABLES);
+    // The copies of a stopped gateway may be outdated.
+    let (is_ok, output) = second.command(&["cluster", "recover"]).await;
+    assert!(!is_ok && output.contains("start all gateways"), "{output}");
     let (is_ok, output) = first.command(&["cluster", "recover"]).await;
     assert!(is_ok && output.contains("shard 1 was restored"), "{output}");
     let mut reader = Client::connect(first.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"kept");
     assert_is_paused().await;
     first.expect(&["bans"], "thief").await;
+    assert!(
+        first
+            .folder
+            .path()
+            .join("data/cluster-copy.replaced/shard-1")
+            .is_dir()
+    );
 }
