@@ -15,12 +15,13 @@ use weida_testkit::{NatsServer, NatsVersion, free_address};
 
 use crate::broker::Broker;
 use crate::consumer::{Consumer, jetstream};
-use crate::deployment::Deployment;
+use crate::deployment::{Deployment, Link};
 use crate::driver;
 use crate::flow::{Guarantee, MessageSeries};
 use crate::gateway::Gateway;
 use crate::harness::{is_long, report};
 use crate::java::{Artemis, BrokerJ};
+use crate::kafka_cluster::{Client, Kafka};
 use crate::producer::Producer;
 use crate::rabbit::Rabbit;
 
@@ -52,6 +53,7 @@ const SOURCES: &[(&str, &str)] = &[
     ("qpid", "broker = 'qpid', queue = 'NAME'"),
     ("artemis5", "broker = 'artemis5', filter = 'in/NAME/LAST'"),
     ("rabbit5", "broker = 'rabbit5', filter = 'in/NAME/LAST'"),
+    ("kafka", "broker = 'kafka', topic = 'NAME', group = 'NAME'"),
 ];
 
 /// The name and `to` of each destination. Its link and its consumer have the same name.
@@ -79,11 +81,12 @@ const DESTINATIONS: &[(&str, &str)] = &[
     ("qpid", "broker = 'qpid', queue = 'results'"),
     ("artemis5", "broker = 'artemis5', topic = 'out/NAME'"),
     ("rabbit5", "broker = 'rabbit5', topic = 'out/NAME'"),
+    ("kafka", "broker = 'kafka', topic = 'results'"),
 ];
 
-/// Further brokers for protocols that the others already cover; those ending in 5 speak MQTT 5. They
-/// have a test of their own, so that neither test overloads a small machine.
-const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5"];
+/// Kafka, and further brokers for protocols that the others cover; those ending in 5 speak MQTT 5.
+/// They have a test of their own, so that neither test overloads a small machine.
+const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5", "kafka"];
 
 /// The sources and destinations that have no acknowledgements.
 const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
@@ -312,7 +315,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
 async fn further_brokers_keep_the_guarantees_under_faults() {
     let summary = Box::pin(run_pairs(true, 1)).await;
     report(
-        "faults at Artemis, Broker-J and RabbitMQ's MQTT plugin",
+        "faults at Artemis, Broker-J, Kafka and RabbitMQ's MQTT plugin",
         &summary,
     );
 }
@@ -321,10 +324,11 @@ async fn further_brokers_keep_the_guarantees_under_faults() {
 async fn run_pairs(further: bool, rounds: usize) -> String {
     let rabbit5 = free_address();
     let mqtt_plugin = format!("mqtt.listeners.tcp.1 = {rabbit5}");
-    let (nats_server, rabbit_server, java_brokers) = tokio::join!(
+    let (nats_server, rabbit_server, java_brokers, kafka) = tokio::join!(
         NatsServer::start(NatsVersion::Current),
         Rabbit::start_version_4_with(if further { &mqtt_plugin } else { "" }),
         OptionFuture::from(further.then(start_java_brokers)),
+        OptionFuture::from(further.then(|| Kafka::start(1))),
     );
     let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
     let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
@@ -339,8 +343,7 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
     rabbit_client.queue("out10").await;
 
     let mut deployment = Deployment::new();
-    let brokers = &mut deployment.brokers;
-    brokers.insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
+    (deployment.brokers).insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
     let mut slow_brokers = BTreeMap::new();
     slow_brokers.insert("rabbit".to_owned(), Broker::Rabbit(Box::new(rabbit_server)));
     let mut further_addresses = BTreeMap::new();
@@ -350,9 +353,20 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
         slow_brokers.insert("artemis".to_owned(), Broker::Artemis(Box::new(artemis)));
         slow_brokers.insert("qpid".to_owned(), Broker::Qpid(Box::new(qpid)));
     }
+    let (mut further_brokers, mut kafka_client) = (String::new(), None);
+    if let Some(mut kafka) = kafka {
+        let (node, relay) = (kafka.nodes.remove(0), kafka.relays.remove(0));
+        further_brokers = format!("{{ name = 'kafka', url = 'kafka://{}' }},\n", relay.addr());
+        slow_brokers.insert("kafka".to_owned(), Broker::Kafka(Box::new(node)));
+        (deployment.links).insert("kafka".to_owned(), Link::Tcp(relay));
+        kafka.client.create("results", 3).await;
+        let reader = Consumer::Kafka(Client::new(&kafka.direct), "results");
+        deployment.spawn_broker_consumer("kafka", reader);
+        kafka_client = Some(kafka.client);
+    }
     // They take too long to restart unless `WEIDA_LONG` is set.
     if is_long() {
-        brokers.append(&mut slow_brokers);
+        deployment.brokers.append(&mut slow_brokers);
     }
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
     let mosquitto = deployment.mosquitto("mosquitto").await;
@@ -376,7 +390,6 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
     let to_zmq = deployment.tcp_proxy("zmq", zmq).await;
     let to_webhook = deployment.tcp_proxy("webhook", webhook).await;
     let to_subject = deployment.tcp_proxy("subject", nats).await;
-    let mut further_brokers = String::new();
     for (name, address) in &further_addresses {
         let (protocol, scheme, consumer) = match name.ends_with('5') {
             true => ("mqtt", "mqtt", Consumer::MqttSession(*address, "out/#")),
@@ -427,6 +440,11 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
             }
             "artemis5" | "rabbit5" => {
                 Producer::Mqtt(further_addresses[route.source], format!("in/{name}/a"))
+            }
+            "kafka" => {
+                let client = kafka_client.clone().unwrap();
+                client.create(name, 1).await;
+                Producer::Kafka(client, name.clone())
             }
             "zmq" => {
                 let address = free_address();
