@@ -61,11 +61,15 @@ pub(crate) enum GroupUse {
 /// number 0 on, and all further ones are unused.
 ///
 /// A route that resembles no earlier one gets an unused group, and reads the topic from its start.
+/// So does one that resembles several, because another route's position could skip its backlog.
 pub(crate) fn choose(reader: &Reader, readers: &[Reader], groups: &[GroupUse]) -> usize {
-    let mut pairs = Vec::new();
+    let mut pairs: Vec<(Reverse<[bool; 2]>, &Reader, usize)> = Vec::new();
     for candidate in readers {
+        let first = pairs.len();
         for (number, group) in groups.iter().enumerate() {
-            if let GroupUse::ReadBy(last) = group {
+            if let GroupUse::ReadBy(last) = group
+                && (last == candidate || !readers.contains(last))
+            {
                 let similarity = [
                     last.destination == candidate.destination,
                     last.route == candidate.route,
@@ -74,6 +78,9 @@ pub(crate) fn choose(reader: &Reader, readers: &[Reader], groups: &[GroupUse]) -
                     pairs.push((Reverse(similarity), candidate, number));
                 }
             }
+        }
+        if pairs.len() > first + 1 {
+            pairs.retain(|(similarity, of, _)| *of != candidate || similarity.0 == [true; 2]);
         }
     }
     pairs.sort_unstable();
@@ -134,7 +141,14 @@ mod tests {
     fn edited_routes_keep_their_groups() {
         let groups = ["a>x", "b>y"];
         assert_eq!(numbers(&["renamed>y", "a>moved"], &groups), [1, 0]);
-        assert_eq!(numbers(&["a>y", "b>x"], &groups), [1, 0]);
+        assert_eq!(numbers(&["a>y", "b>y"], &groups), [0, 1]);
+    }
+
+    #[test]
+    fn route_that_resembles_two_earlier_ones_takes_neither_position() {
+        assert_eq!(numbers(&["a>y"], &["a>x", "b>y"]), [2]);
+        assert_eq!(numbers(&["a>y"], &["a>x", "b>y", "a>y"]), [2]);
+        assert_eq!(numbers(&["a>y", "b>x"], &["a>x", "b>y"]), [2, 3]);
     }
 
     #[test]

@@ -77,13 +77,22 @@ pub(super) async fn default_name(
 ) -> Result<String, Disconnect> {
     let topic = &config.topic;
     let name = |number| format!("weida-{gateway_id}-{topic}-{number}");
-    let (mut groups, mut gap) = (Vec::new(), 0);
+    let (mut groups, mut gap, mut denials) = (Vec::new(), 0, HashMap::new());
     while gap < config.readers.len() + MAX_GAP {
         let committed = match committed(client, &name(groups.len()), topic, None).await {
             Ok(committed) => committed,
             // The login may have access only to the groups that are in use.
+            Err(
+                error @ KrafkaError::Broker {
+                    code: ErrorCode::GroupAuthorizationFailed,
+                    ..
+                },
+            ) => {
+                denials.insert(groups.len(), explain(&error));
+                Committed::new()
+            }
             Err(KrafkaError::Broker {
-                code: ErrorCode::GroupAuthorizationFailed | ErrorCode::GroupIdNotFound,
+                code: ErrorCode::GroupIdNotFound,
                 ..
             }) => Committed::new(),
             Err(error) => return Err(explain(&error)),
@@ -96,7 +105,12 @@ pub(super) async fn default_name(
             None => GroupUse::Unknown,
         });
     }
-    Ok(name(choose(reader, &config.readers, &groups)))
+    // A group that cannot be read may hold another route's position.
+    let number = choose(reader, &config.readers, &groups);
+    match denials.remove(&number) {
+        Some(denial) => Err(denial.with_detail(name(number))),
+        None => Ok(name(number)),
+    }
 }
 
 /// Reports the group's lag to the route, whether or not this gateway is a member. Returns if the
