@@ -55,6 +55,8 @@ pub(crate) struct Offsets {
     partitions: BTreeMap<i32, Partition>,
     /// The partition and offset of each tag. `None` if that part of the log no longer exists.
     tags: Slab<Option<(i32, i64)>>,
+    /// Whether the topic has an ID, so that a shorter log cannot be that of a new topic.
+    pub(crate) has_topic_id: bool,
 }
 
 impl Offsets {
@@ -69,6 +71,7 @@ impl Offsets {
         Self {
             partitions: (partitions.map(|(index, offset)| (index, partition(offset)))).collect(),
             tags: Slab::new(),
+            has_topic_id: false,
         }
     }
 
@@ -99,14 +102,15 @@ impl Offsets {
         let advance = match partition.position {
             // The library continues at the end of a log that has become shorter, which would skip
             // the records of a topic that was created again.
-            Position::At(next) if offset < next => {
+            Position::At(next) if offset < next && !self.has_topic_id => {
                 self.invalidate(index);
                 return Advance::Invalid;
             }
             Position::Oldest {
                 expected: Some(expected),
             } if offset > expected => Advance::Lost(offset.abs_diff(expected)),
-            Position::Oldest { expected: Some(_) } => {
+            Position::At(next) if offset >= next => Advance::Continued,
+            Position::At(_) | Position::Oldest { expected: Some(_) } => {
                 // These offsets are about to be used again.
                 partition.unreleased.split_off(&offset);
                 for (_, record) in &mut self.tags {
@@ -114,7 +118,7 @@ impl Offsets {
                 }
                 Advance::Continued
             }
-            Position::At(_) | Position::Oldest { expected: None } => Advance::Continued,
+            Position::Oldest { expected: None } => Advance::Continued,
         };
         partition.position = Position::At(offset);
         advance
@@ -215,6 +219,17 @@ mod tests {
         assert_eq!(offsets.uncommitted(), [(0, 5)]);
         assert_eq!(offsets.advance(0, 40), Advance::Lost(35));
         assert_eq!(offsets.advance(1, 40), Advance::Continued);
+    }
+
+    #[test]
+    fn truncated_log_of_the_same_topic_continues_at_its_end() {
+        let mut offsets = Offsets::new([(0, Some(3))]);
+        offsets.has_topic_id = true;
+        let [_, old] = [3, 4].map(|offset| read(&mut offsets, offset));
+        read(&mut offsets, 3);
+        offsets.release(old);
+        assert_eq!(offsets.position(0), Some(Position::At(4)));
+        assert_eq!(offsets.uncommitted(), [(0, 3)]);
     }
 
     #[test]

@@ -66,8 +66,10 @@ impl<'a, 's> Assignment<'a, 's> {
         partitions: Vec<i32>,
     ) -> Result<Self, Disconnect> {
         let positions = group::positions(session.client, session.group, topic, &partitions).await;
+        let mut offsets = Offsets::new(positions.map_err(|error| explain(&error))?);
+        offsets.has_topic_id = topic.topic_id != [0; 16];
         Ok(Self {
-            offsets: Offsets::new(positions.map_err(|error| explain(&error))?),
+            offsets,
             source,
             session,
             member,
