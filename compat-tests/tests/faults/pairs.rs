@@ -295,7 +295,11 @@ async fn start_java_brokers() -> (Artemis, BrokerJ) {
         format!("<address name='{name}'><anycast><queue name='{name}'/></anycast></address>")
     };
     let addresses: String = queues("artemis").into_iter().map(address).collect();
-    let additions = [("addresses", &*addresses)];
+    // With two producers, a race in Artemis lets direct deliveries overtake a queued message.
+    let additions = [
+        ("addresses", &*addresses),
+        ("acceptor", ";directDeliver=false"),
+    ];
     let qpid_queues = queues("qpid")
         .into_iter()
         .map(|name| json!({ "name": name }));
