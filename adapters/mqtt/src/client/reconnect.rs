@@ -26,7 +26,7 @@ use super::dialect::{Dialect, Negotiation};
 use super::handshake::{connect_packet, handshake};
 use super::reload::{Update, Updates};
 use super::session::ClientSession;
-use super::trial::{FirstSession, Trial, TrialResult};
+use super::trial::{FirstSession, Trial, TrialResult, TrialState};
 use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
@@ -85,7 +85,7 @@ pub(super) struct ConnectionHistory {
     /// Whether the broker had our session at the last disconnect.
     has_session: bool,
     takeovers: VecDeque<Instant>,
-    has_passed_trial: bool,
+    trial: TrialState,
 }
 
 impl ConnectionHistory {
@@ -191,17 +191,26 @@ impl<D: Dial> BrokerConnection<D> {
         let has_certificate = common.tls.iter().any(|tls| tls.cert_file.is_some());
         (common.username.is_some() || has_certificate)
             && session.handover.is_added
-            && session.filters.is_empty()
-            && !self.history.has_passed_trial
+            && match self.history.trial {
+                TrialState::Untried => session.filters.is_empty(),
+                TrialState::Due | TrialState::Suspected => true,
+                TrialState::Passed(_) => false,
+            }
     }
 
     /// Fails unless the connection of the trial can be used.
     async fn conclude(&mut self, trial: Trial) -> Result<(), Disconnect> {
-        let result = trial.finish().await;
-        self.history.has_passed_trial = result == TrialResult::Coexists;
-        match result {
-            TrialResult::Coexists if self.is_persistent() => return Ok(()),
-            TrialResult::Coexists | TrialResult::Unknown => {}
+        match trial.finish().await {
+            TrialResult::Coexists => {
+                self.history.trial = TrialState::Passed(Instant::now());
+                if self.is_persistent() {
+                    return Ok(());
+                }
+            }
+            TrialResult::Unknown => {}
+            TrialResult::TookOver if self.history.trial != TrialState::Suspected => {
+                self.history.trial = TrialState::Suspected;
+            }
             TrialResult::TookOver => {
                 info!("broker allows one session per login, so all routes share it");
                 let metrics = &self.session.metrics;
@@ -351,6 +360,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let made_progress = driver.made_progress();
         let (stream, write) = driver.into_closing_parts(&close_reason);
         self.report_if_first(|first| first.disconnected(close_reason.kind));
+        self.history.trial.disconnected(close_reason.kind);
         let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
         let negotiation = &mut self.history.negotiation;
         negotiation.disconnected(dialect, &close_reason, unproductive_for);

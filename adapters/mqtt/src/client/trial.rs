@@ -8,11 +8,39 @@
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use weida_net::DisconnectKind;
 
 /// How long after our CONNACK the first session may notice that it was taken over.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(500);
+
+/// A takeover this soon after a trial repeats it. The first session may not have been reading.
+const PROBATION: Duration = Duration::from_secs(60);
+
+/// The trials of an added session.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TrialState {
+    /// A trial is needed, unless the session has subscriptions from an earlier process.
+    #[default]
+    Untried,
+    Due,
+    /// The last trial ended the first session's connection, which may be a coincidence.
+    Suspected,
+    Passed(Instant),
+}
+
+impl TrialState {
+    /// Records the end of the added session's connection.
+    pub(super) fn disconnected(&mut self, kind: DisconnectKind) {
+        if may_be_takeover(kind) && matches!(self, Self::Passed(at) if at.elapsed() < PROBATION) {
+            *self = Self::Due;
+        }
+    }
+}
+
+const fn may_be_takeover(kind: DisconnectKind) -> bool {
+    matches!(kind, DisconnectKind::Lost | DisconnectKind::TakenOver)
+}
 
 /// The state of the first session's connection.
 #[derive(Debug, Default, Clone, Copy)]
@@ -29,8 +57,7 @@ impl FirstSession {
 
     pub(super) fn disconnected(&mut self, kind: DisconnectKind) {
         self.is_connected = false;
-        let may_be_takeover = matches!(kind, DisconnectKind::Lost | DisconnectKind::TakenOver);
-        self.losses += u64::from(may_be_takeover);
+        self.losses += u64::from(may_be_takeover(kind));
     }
 }
 

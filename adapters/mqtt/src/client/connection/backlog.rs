@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use tracing::info;
+use tracing::{info, warn};
 use weida_net::DisconnectKind;
 
 use super::{BrokerDriver, CloseReason};
@@ -28,6 +28,8 @@ use crate::codec::{Packet, Publish, TopicFilter};
 const PERIOD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(125));
 /// The period is halved after this many busy ones in which the routes kept up.
 const HALVE_AFTER: u32 = 30;
+/// After this many, about two minutes, only Artemis is still waited for.
+const MAX_BUSY_PERIODS: u32 = 600;
 /// The load of a period that indicates a backlog, unless the window is smaller.
 const MAX_LOAD: usize = 256;
 /// A message has a load of one, plus one for this many bytes, because a slow link limits bytes.
@@ -154,9 +156,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let limit = self.window().min(MAX_LOAD);
         let limit = limit.div_ceil(1 + usize::from(self.backlog.was_full));
         let remaining = self.session.inbox.len();
-        if self.backlog.load >= limit {
+        let is_overdue = self.session.busy_periods >= MAX_BUSY_PERIODS;
+        if self.backlog.load >= limit && (self.granted.is_artemis || !is_overdue) {
             let keeps_up = remaining < limit && !self.stale_filters().is_empty();
             self.session.busy_periods = self.session.busy_periods.saturating_add(keeps_up.into());
+            if !is_overdue && self.session.busy_periods >= MAX_BUSY_PERIODS {
+                warn!("steady traffic keeps a removed filter subscribed, it may have a backlog");
+            }
             self.count_again();
         } else if self.needs_reconnect() && self.now < self.backlog.connected_at + RECONNECT_AFTER {
             self.count_again();

@@ -94,10 +94,11 @@ async fn steady_traffic_does_not_keep_a_removed_filter_subscribed() {
     let store = store_with(&["a/1"]).await;
     let (mut fixture, _probes) = start(&store, &["a/#"]).await;
     let (mut peer, started) = (accept(&mut fixture, true).await, Instant::now());
-    // 500 messages per second.
+    // This has the load of 500 small messages per second.
+    let payload = "x".repeat(9 * 512);
     for id in (1..=WINDOW).cycle() {
-        peer.publish("a/1", "", QoS::AtLeastOnce, id).await;
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        peer.publish("a/1", &payload, QoS::AtLeastOnce, id).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
         match peer.next().await.unwrap() {
             Packet::PubAck(_) => {}
             Packet::Disconnect(_) => {
@@ -189,4 +190,27 @@ async fn withdrawn_permission_is_recognized_after_a_crash() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         fixture.kill().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_the_backlog_is_limited_at_an_unknown_broker() {
+    let (store, route_table) = (store_with(&["old"]).await, MemoryRouteTable::new());
+    route_table.add_ingress("in", Outcome::Receipt);
+    let (mut broker, sources) = (broker(), vec![source("in", "a", 1)]);
+    broker.options.mqtt.version = VersionChoice::V311;
+    broker.options.mqtt.receive_maximum = Count::new(4);
+    let mut fixture =
+        Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
+    let (mut peer, started) = (fixture.accept_connection(true).await, Instant::now());
+    let payload = "x".repeat(2048);
+    loop {
+        peer.publish("a", &payload, QoS::AtLeastOnce, 1).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if let Packet::Unsubscribe(_) = peer.next().await.unwrap() {
+            break;
+        }
+        assert!(started.elapsed() < Duration::from_secs(300));
+    }
+    assert!(started.elapsed() > Duration::from_secs(100));
+    fixture.kill().await;
 }

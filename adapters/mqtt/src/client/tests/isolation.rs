@@ -428,6 +428,11 @@ async fn routes_share_a_session_if_the_broker_allows_one_per_login() {
         let mut first = fixture.accept_connection(false).await;
         assert_eq!(subscribed(&mut first).await, ["a/#"]);
         let mut reader = fixture.accept_connection(is_taken_over).await;
+        // One loss of the first connection may be a coincidence.
+        drop(first);
+        assert_eq!(reader.next_raw().await, None);
+        let first = fixture.accept_connection(true).await;
+        reader = fixture.accept_connection(is_taken_over).await;
         if is_taken_over {
             drop(first);
             assert_eq!(reader.next_raw().await, None);
