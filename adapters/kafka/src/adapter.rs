@@ -16,7 +16,7 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{BrokerConfig, Diagnostics};
 use weida_bridge::metrics::Counter;
 use weida_bridge::{Level, RouteId, TaskScope, report};
-use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, keep_connected};
+use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_connected};
 
 use crate::client::{Broker, Client, interrupted};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
@@ -230,13 +230,18 @@ impl Connector for RouteConnector {
     }
 
     async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
-        match &mut self.end {
+        let disconnect = match &mut self.end {
             End::Source(source) => Box::pin(source.serve(&client, link)).await,
             End::Sink(sink) => Box::pin(sink.serve(&client, link)).await,
             End::Idle => tokio::select! {
                 disconnect = client.watch(&[], || {}) => disconnect,
                 disconnect = interrupted(link) => disconnect,
             },
+        };
+        // The client had the credentials of its start, which may have been renewed since.
+        match disconnect.retry {
+            Retry::Slow => disconnect.with_retry(Retry::Backoff),
+            Retry::Backoff | Retry::AtMost(_) | Retry::After(_) | Retry::Now => disconnect,
         }
     }
 
