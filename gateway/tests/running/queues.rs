@@ -700,21 +700,24 @@ async fn resend_reaches_a_subscription_once_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sender_gives_way_to_a_full_set_of_headers() {
+async fn client_id_but_not_the_principal_gives_way_to_a_full_set_of_headers() {
     let hub = Hub::run(&format!(
         "{MQTT}[[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = '#' }}
         to = {{ weida = '/jobs', pattern = 'queue' }}"
     ));
     // The QoS is one more header.
-    let properties = b"\x26\0\x01k\0\0".repeat(31);
-    let mut client = hub.gateway.client("a");
+    let properties = b"\x26\0\x01k\0\0".repeat(30);
+    let listener = hub.gateway.get("listeners/mqtt");
+    let stream = std::net::TcpStream::connect(listener["address"].as_str().unwrap());
+    let mut client = crate::harness::MqttStream::new(stream.unwrap());
+    client.connect("a");
     client.send(
         0x32,
-        &[&b"\0\x01t\0\x01\xBA\x01"[..], &properties, b"1"].concat(),
+        &[&b"\0\x01t\0\x01\xB4\x01"[..], &properties, b"1"].concat(),
     );
     client.receive(0x40);
     let consumer = hub.consumer("/jobs").await;
     let message = expect(&consumer, "1").await;
-    assert_eq!(message.meta().headers().count(), 32);
-    assert!(message.meta().principal().is_none());
+    assert!(message.meta().client_id().is_none());
+    assert!(message.meta().principal().is_some());
 }

@@ -256,9 +256,9 @@ fn encode(
         }
     }
     if !fits_frame(&headers) {
-        // The sender's name must not make a message undeliverable to a plain peer.
+        // The client ID gives way. The principal does not, or a client could hide it.
         let mut own = Headers::clone(&headers);
-        own.retain(|name, _| !origin::CLIENT_HEADERS.contains(&name));
+        own.retain(|name, _| !origin::CLIENT_ID_HEADERS.contains(&name));
         if fits_frame(&own) {
             headers = Cow::Owned(own);
         }

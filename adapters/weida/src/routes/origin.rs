@@ -22,13 +22,9 @@ const FORWARDED_PRINCIPAL_HEADER: &str = "gateway.forwarded-principal";
 pub(crate) const SEQUENCE_HEADER: &str = "gateway.producer-sequence";
 /// The principal of a client of the gateway that has set this header.
 pub(crate) const PRINCIPAL_HEADER: &str = "gateway.principal";
-/// The headers that `add_client_headers` adds.
-pub(crate) const CLIENT_HEADERS: [&str; 4] = [
-    PRINCIPAL_HEADER,
-    "mqtt.client-id",
-    "amqp.container-id",
-    "zmq.routing-id",
-];
+/// The headers that hold a client's own name for itself.
+pub(crate) const CLIENT_ID_HEADERS: [&str; 3] =
+    ["mqtt.client-id", "amqp.container-id", "zmq.routing-id"];
 
 const INTERNAL_HEADERS: [&str; 5] = [
     TOPIC_HEADER,
