@@ -721,3 +721,26 @@ async fn client_id_but_not_the_principal_gives_way_to_a_full_set_of_headers() {
     assert!(message.meta().client_id().is_none());
     assert!(message.meta().principal().is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn number_is_stored_once_for_each_route_that_brings_it() {
+    let other = JOBS
+        .replace("'jobs'", "'other'")
+        .replacen("/jobs", "/other", 1);
+    let hub = Hub::run(&format!("{JOBS}{other}"));
+    let tls = new_peer();
+    for path in ["/jobs", "/other", "/other"] {
+        let pusher = hub.runtime.pusher(tls.clone());
+        let url = format!("{}{path}", hub.url);
+        pusher.connect(&url).await.unwrap();
+        let meta = TransferMeta::default().with_producer_sequence("till", 1);
+        let delivered = || {
+            let count = |route: &str| hub.gateway.get(route)["delivered"].as_u64().unwrap();
+            count("routes/jobs") + count("routes/other")
+        };
+        let before = delivered();
+        pusher.send_with(meta.unwrap(), &b"1"[..]).await.unwrap();
+        wait_until(|| delivered() > before);
+    }
+    assert_eq!(hub.queue(0)["messages"], 2);
+}

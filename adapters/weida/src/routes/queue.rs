@@ -198,7 +198,16 @@ impl ActiveQueues {
             }
             for (route, sink) in config.sinks {
                 let lease = Arc::clone(&lease);
-                let sink = QueueSink { lease, route, sink };
+                let is_inlet = config
+                    .inlet
+                    .as_ref()
+                    .is_some_and(|inlet| inlet.id() == route.id());
+                let sink = QueueSink {
+                    lease,
+                    route,
+                    sink,
+                    is_inlet,
+                };
                 tasks.push(Box::pin(sink.run(context.stop_sinks.clone())));
             }
         }

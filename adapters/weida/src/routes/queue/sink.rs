@@ -12,7 +12,7 @@ use weida_broker::{OfferError, PendingCommits, QueueKind};
 
 use super::{Queue, QueueLease};
 use crate::errors::SendFailure;
-use crate::routes::origin::keep_topic;
+use crate::routes::origin::{SEQUENCE_HEADER, keep_topic};
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::destination_topic;
 
@@ -23,6 +23,8 @@ pub(super) struct QueueSink {
     pub(super) lease: Arc<QueueLease>,
     pub(super) route: Arc<WeidaRoute>,
     pub(super) sink: SinkHandle,
+    /// Whether the route's source is the queue's own path.
+    pub(super) is_inlet: bool,
 }
 
 impl QueueSink {
@@ -112,7 +114,14 @@ impl QueueSink {
             true => envelope.topic.as_str().to_owned(),
             false => destination_topic(self.route.spec(), envelope)?,
         };
-        let is_unchanged = envelope.topic.syntax() == &WEIDA
+        // Several routes may bring one message of a producer, and none of them is a resend.
+        let sequence = envelope
+            .headers
+            .get(SEQUENCE_HEADER)
+            .filter(|_| !self.is_inlet);
+        let sequence = sequence.map(|text| format!("{text}\n{}", self.route.id()));
+        let is_unchanged = sequence.is_none()
+            && envelope.topic.syntax() == &WEIDA
             && envelope.topic.as_str() == topic
             && origin.is_none()
             && envelope.headers.get(SUBSCRIPTION_HEADER).is_none()
@@ -122,6 +131,11 @@ impl QueueSink {
             return Ok(Arc::clone(envelope));
         }
         let mut envelope = Envelope::clone(envelope);
+        if let Some(sequence) = sequence {
+            envelope.headers.retain(|name, _| name != SEQUENCE_HEADER);
+            // At the size limit, a resend is stored again.
+            let _: Result<(), _> = envelope.headers.push(SEQUENCE_HEADER, sequence);
+        }
         keep_topic(&mut envelope, &topic);
         envelope.topic = Topic::new(&WEIDA, topic);
         envelope.original = Original::Unavailable;
