@@ -71,6 +71,8 @@ pub(super) struct Driver<S> {
     /// The principal's upload slot that the connection holds, and whether it waits for one.
     upload: Option<OwnedSemaphorePermit>,
     awaits_upload: bool,
+    /// The size of the incomplete messages, and since when the client has left it unchanged.
+    upload_progress: (usize, Instant),
     /// Keeps the connection subject to revocation.
     registered: Option<auth::Registration>,
     /// Only the futures that were woken are polled, so these cost nothing per message.
@@ -148,6 +150,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             session: None,
             upload: None,
             awaits_upload: false,
+            upload_progress: (0, Instant::now()),
             registered: None,
             interrupts,
             links: BTreeMap::new(),
@@ -213,8 +216,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 0 => None,
                 _ => self.stalled_since.or_else(|| Some(Instant::now())),
             };
-            let deadline = self.next_deadline(drain_deadline);
             self.update_upload();
+            let deadline = self.next_deadline(drain_deadline);
             self.is_reading = self.can_read(pending_bytes) && !self.awaits_upload;
             let mode = match drain_deadline {
                 _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Blocked,
@@ -321,7 +324,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     /// Requests or releases an upload slot, so that the stalled messages of one principal cannot use
     /// up the gateway's memory.
     fn update_upload(&mut self) {
-        if self.connection.partial_bytes() <= UPLOAD_BYTES {
+        let bytes = self.connection.partial_bytes();
+        if bytes != self.upload_progress.0 || bytes > 0 && (!self.is_reading || self.is_full()) {
+            self.upload_progress = (bytes, Instant::now());
+        }
+        if bytes <= UPLOAD_BYTES {
             self.upload = None;
         } else if self.upload.is_none()
             && !self.awaits_upload
@@ -361,6 +368,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             || (buffered > 0 && buffered.saturating_add(granted) >= MAX_BUFFERED_BYTES)
     }
 
+    /// Returns the deadline for a client that holds an upload slot and sends nothing more of it.
+    fn upload_deadline(&self) -> Option<Instant> {
+        let idle = self.shared.config.options.amqp.idle_timeout.get();
+        let is_due = self.upload.is_some() && self.is_reading && !self.is_full();
+        is_due.then(|| self.upload_progress.1 + idle)
+    }
+
     /// Returns the deadline for a client that reads none of its pending output.
     fn stall_deadline(&self) -> Option<Instant> {
         let idle = self.shared.config.options.amqp.idle_timeout.get();
@@ -395,6 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             drain_deadline,
             connection,
             self.stall_deadline(),
+            self.upload_deadline(),
             self.close_deadline,
         ]
         .into_iter()
@@ -415,6 +430,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         }
         if self.stall_deadline().is_some_and(|until| until <= now) {
             debug!("closing connection: client stopped reading");
+            return Some(self.close_reason.unwrap_or(CloseReason::Lost));
+        }
+        if self.upload_deadline().is_some_and(|until| until <= now) {
+            debug!("closing connection: client stopped inside a message");
             return Some(self.close_reason.unwrap_or(CloseReason::Lost));
         }
         if drain_deadline.is_some_and(|until| until <= now) {
