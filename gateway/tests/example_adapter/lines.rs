@@ -166,7 +166,7 @@ impl Connector for Client<'_> {
             .broker
             .connect_timeout
             .map_or(Duration::from_secs(10), Time::get);
-        let dial = weida_net::dial_broker(url, &self.broker, &[]);
+        let dial = weida_net::dial_broker(url, self.broker, &[]);
         weida_net::with_timeout(limit, dial)
             .await
             .map(BufReader::new)
