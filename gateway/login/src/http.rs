@@ -7,7 +7,7 @@ use http::{Method, Request, StatusCode};
 use weida_bridge::config::{ClientTlsConfig, FilePath};
 pub(crate) use weida_net::http::parse_url;
 use weida_net::http::{
-    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, read_body,
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpProxy, HttpTls, read_body,
 };
 use weida_net::{BrokerUrl, UrlError};
 
@@ -41,6 +41,11 @@ impl JsonEndpoint {
                 ca_file: ca_file.cloned(),
                 ..ClientTlsConfig::default()
             }),
+            // Without TLS, a proxy could read passwords and replace keys.
+            proxy: match server.tls {
+                true => HttpProxy::Environment,
+                false => HttpProxy::Direct,
+            },
             ..HttpOptions::default()
         };
         Ok(Self {
