@@ -136,7 +136,12 @@ impl<'a> Scope<'a> {
 
 /// Returns whether a message deletes a retained message or a key.
 pub(crate) fn is_deletion(envelope: &Envelope) -> bool {
-    let marks_state = |header| matches!(header, ("mqtt.retain", "1") | ("nats.kv-op", _));
+    let marks_state = |header| {
+        matches!(
+            header,
+            ("mqtt.retain", "1") | ("nats.kv-op", _) | ("kafka-tombstone", "true")
+        )
+    };
     envelope.payload.is_empty() && envelope.headers.iter().any(marks_state)
 }
 

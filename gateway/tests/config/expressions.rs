@@ -191,13 +191,15 @@ fn deletion_skips_the_expressions_that_need_its_payload() {
         let route = route(&format!(
             "to = {{ broker = 'b', topic = '{name}' }}\n{keys}"
         ));
-        let mut envelope = message(&route, topic, "");
-        envelope.headers.push("mqtt.retain", "1").unwrap();
-        assert_eq!(
-            apply(&route, &[], &mut envelope).map_err(|error| error.0),
-            expected
-        );
-        assert!(envelope.payload.is_empty());
+        for (header, value) in [("mqtt.retain", "1"), ("kafka-tombstone", "true")] {
+            let mut envelope = message(&route, topic, "");
+            envelope.headers.push(header, value).unwrap();
+            assert_eq!(
+                apply(&route, &[], &mut envelope).map_err(|error| error.0),
+                expected
+            );
+            assert!(envelope.payload.is_empty());
+        }
     }
 }
 
