@@ -103,7 +103,7 @@ impl CompileProblem {
 
 /// The error for a message on which an expression fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot evaluate `{expression}` in `{key}`: {problem}")]
+#[error("{} `{expression}` in `{key}`: {problem}", Self::PREFIX)]
 pub struct EvalError {
     /// The route key that holds the expression, such as `when`.
     pub key: String,
@@ -114,6 +114,9 @@ pub struct EvalError {
 }
 
 impl EvalError {
+    /// The start of the error's text. Stored dead letters are recognized by it.
+    pub const PREFIX: &str = "cannot evaluate";
+
     /// Returns the cause under which the message is counted.
     #[must_use]
     pub const fn cause(&self) -> DropCause {

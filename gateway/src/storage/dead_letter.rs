@@ -13,6 +13,7 @@ use weida_bridge::engine::{DeadLetter, StoreUnavailable};
 use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
 use weida_bridge::store::{Batch, StoreClock};
 use weida_bridge::{DropCause, StoreError};
+use weida_expr::EvalError;
 
 use super::keys::Table;
 use super::route_store::ScopedStore;
@@ -92,9 +93,12 @@ impl DeadLetterIndex {
         let mut headers = message.headers.iter();
         let subscription = headers.find(|(name, _)| name == SUBSCRIPTION_HEADER);
         let overflowed = subscription.filter(|_| row.cause == DropCause::StoreFull.as_str());
+        // A message that reached an expression or the destination was read, and may be empty.
+        let was_read = row.attempts > 0 || row.error.starts_with(EvalError::PREFIX);
         DeadLetterUsage {
             overflow_of: overflowed.map(|(_, path)| self.hasher.hash_one(path)),
             lacks_payload: message.payload.is_empty()
+                && !was_read
                 && causes.iter().any(|cause| cause.as_str() == row.cause),
             bytes: message.payload.len() as u64,
             topic: self.hasher.hash_one(&message.topic),

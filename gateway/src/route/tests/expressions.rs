@@ -79,6 +79,20 @@ async fn spooled_message_keeps_its_name_values_when_the_template_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn empty_message_is_replayed_after_an_expression_or_the_destination_failed() {
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::restart(&disk, "to.topic = 'a'\ntransform = 'json.v'").await;
+    route.send_json(&[""]).await;
+    drop(route);
+    let mut route = TestRoute::restart(&disk, "to.topic = 'a'").await;
+    route.send_json(&[""]).await;
+    let malformed = Outcome::Dropped(DropCause::BadPayload);
+    assert_eq!(route.receive(malformed).await, ["a "]);
+    assert_eq!(route.replay_all().await, ["a ", "a "]);
+    assert_eq!(disk.rows(b'D').await, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn replay_evaluates_the_fixed_expressions_once() {
     let disk = FaultyStore::new();
     let keys = "transform = 'json.n * 2'\nto.topic = 'a.{json.n}'\nwhen = ";
