@@ -297,7 +297,9 @@ fn write(field: &FieldDescriptor, value: &dyn Val, depth: usize) -> Result<Value
     let converted = match field.kind() {
         Kind::Message(inner) => Some(Value::Message(write_message(&inner, value, depth)?)),
         Kind::Double => double(value).map(Value::F64),
-        Kind::Float => double(value).map(|number| Value::F32(number as f32)),
+        Kind::Float => double(value)
+            .filter(|n| (*n as f32).is_finite() || !n.is_finite())
+            .map(|n| Value::F32(n as f32)),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => whole(value, text).map(Value::I32),
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => whole(value, text).map(Value::I64),
         Kind::Uint32 | Kind::Fixed32 => whole(value, text).map(Value::U32),

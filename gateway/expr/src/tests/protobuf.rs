@@ -190,6 +190,10 @@ fn value_that_does_not_fit_its_field_is_an_error() {
             "`sparkplug.Payload.seq` cannot hold this list",
         ),
         (
+            "{'metrics': [{'float_value': -1e300}]}",
+            "`sparkplug.Metric.float_value` cannot hold this double",
+        ),
+        (
             "{'metrics': [1]}",
             "`sparkplug.Metric` needs a map, not int",
         ),
