@@ -142,6 +142,9 @@ pub enum EvalProblem {
     /// A field, key or header does not exist.
     #[error("the message has no field {0:?}")]
     MissingField(String),
+    /// A lookup table lacks a key. Contains the table's name and the key.
+    #[error("the table `lookup.{0}` has no key {1:?}; for a default, use `[?key].orValue(..)`")]
+    MissingKey(String, String),
     /// An operator or a function failed.
     #[error("{0}")]
     Operation(String),

@@ -3,15 +3,17 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
+use cel::common::ast::Expr;
 use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
-use cel::{Context, ExecutionError, Value};
+use cel::{Context, ExecutionError, IdedExpr, Value};
 use weida_bridge::{Envelope, Principal};
 
 use crate::document::{self, Document, Projection};
-use crate::error::EvalProblem;
+use crate::error::{EvalProblem, shorten};
 use crate::functions::{ENV, Pattern, with_step_limit};
+use crate::rewrite::children;
 use crate::{Expression, Lookup, MessageType, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
@@ -62,6 +64,16 @@ impl<'a> Scope<'a> {
         context.set_variable_resolver(&resolver);
         match with_step_limit(|| Value::resolve_val(&expression.0.tree, &context)) {
             Some(Ok(value)) => convert(value.as_ref()),
+            Some(Err(ExecutionError::NoSuchKey(key)))
+                if expression.0.reads.field("lookup").is_some() =>
+            {
+                let mut tree = expression.0.tree.clone();
+                let table = with_step_limit(|| table_without(&key, &mut tree, &context));
+                Err(match table.flatten() {
+                    Some(table) => EvalProblem::MissingKey(table, shorten(&key)),
+                    None => EvalProblem::MissingField(shorten(&key)),
+                })
+            }
             Some(Err(error)) => Err(self.explain(error)),
             None => Err(EvalProblem::TooExpensive),
         }
@@ -131,6 +143,30 @@ impl<'a> Scope<'a> {
             Some(peer) => format!("peer:{peer}"),
             None => client.map_or("", Principal::as_str).to_owned(),
         }
+    }
+}
+
+/// Returns the lookup table in which `tree` fails to find `key`. The interpreter's error has no
+/// position, so this evaluates the operands again. It cannot see into a loop.
+fn table_without(key: &str, tree: &mut IdedExpr, context: &Context<'_, '_>) -> Option<String> {
+    for child in children(&mut tree.expr) {
+        let error = Value::resolve_val(child, context).err();
+        if matches!(error, Some(ExecutionError::NoSuchKey(found)) if *found == *key) {
+            return table_without(key, child, context);
+        }
+    }
+    table_of(&tree.expr)
+}
+
+/// Returns `NAME` if `expr` selects from `lookup.NAME`.
+fn table_of(expr: &Expr) -> Option<String> {
+    match expr {
+        Expr::Select(select) => match &select.operand.expr {
+            Expr::Ident(name) => (name == "lookup").then(|| select.field.clone()),
+            operand => table_of(operand),
+        },
+        Expr::Call(call) if call.target.is_none() => table_of(&call.args.first()?.expr),
+        _ => None,
     }
 }
 

@@ -224,6 +224,16 @@ fn failures_name_their_reason_but_no_value() {
     let many = format!("[{}0]", "0,".repeat(250_000));
     for (text, payload, expected) in [
         ("json.temp", "{}", "the message has no field \"temp\""),
+        (
+            "json.merge({'s': lookup.sites[segments[0]]})",
+            "{}",
+            "the table `lookup.sites` has no key \"plant\"; for a default, use `[?key].orValue(..)`",
+        ),
+        (
+            "lookup.sites[json.id]",
+            "{}",
+            "the message has no field \"id\"",
+        ),
         ("json.a", "", "cannot read the payload as JSON: it is empty"),
         (
             "json.a",
