@@ -87,6 +87,7 @@ impl CompileProblem {
             }
             Self::HiddenVariable(_) => "rename the loop variable",
             Self::PayloadIsBytes => "write `string(payload)`",
+            Self::AlwaysFails(reason) if reason.contains("` failed: ") => "correct the argument",
             Self::AlwaysFails(_) => {
                 "check the types, and convert a value with `int()`, `double()`, `string()` or \
                  `timestamp()`"
@@ -202,6 +203,12 @@ impl From<ExecutionError> for EvalProblem {
                 )
             }
             E::UnexpectedType { got, want } => format!("expected {want}, found {got}"),
+            // The library prints the state of its parser.
+            E::FunctionError { function, .. } if function == "duration" => {
+                "`duration` failed: expected up to 292 years in the units h, m, s, ms, us and ns, \
+                 such as \"1h30m\", or \"120h\" for 5 days"
+                    .to_owned()
+            }
             E::FunctionError { function, message } => {
                 format!("`{function}` failed: {}", shorten(&message))
             }

@@ -398,7 +398,10 @@ fn expressions_that_can_never_work_are_rejected() {
         ("json.on && topic", "expected bool, found string"),
         ("topic.map(c, c)", "expected list or map, found string"),
         ("json.l.map(v, {'a': [topic - 1]})", "`-` does not apply"),
-        ("duration('min')", "`duration` failed"),
+        (
+            "duration('5d')",
+            "`duration` failed: expected up to 292 years in the units h, m, s",
+        ),
     ] {
         let error = Expression::compile(text).unwrap_err().to_string();
         let expected = format!("it can never work: {expected}");
