@@ -196,7 +196,7 @@ fn binary_data_maps_and_lists_have_functions() {
         ("payload.readIntBE(1000, 1)", "the index is out of bounds"),
         ("payload.slice(-1, 2)", "the index is out of bounds"),
         (
-            "payload.readIntLE(0, 9)",
+            "payload.readIntLE(0, size(topic))",
             "`readInt` failed: the size must be 1 to 8 bytes",
         ),
         ("json.a.merge({'y': 3, 'z': 4})", r#"{"x":1,"y":3,"z":4}"#),
@@ -376,6 +376,11 @@ fn expressions_that_can_never_work_are_rejected() {
             "`+` does not apply to maps; write `a.merge(b)`",
         ),
         ("topic.level", "string has no fields"),
+        ("payload.readIntBE(0, 9)", "`readInt` failed: the size"),
+        (
+            "received_at.getHours('Europe/Berln')",
+            "`timezone` failed: unknown time zone",
+        ),
         (
             "segments[1] > 3",
             "`>` does not apply to string and a number",

@@ -271,6 +271,7 @@ fn try_samples(
     if combinations > MAX_COMBINATIONS {
         return Ok(Types::ANY);
     }
+    let ends_in_literal = matches!(operands, [.., last] if matches!(last.expr, Expr::Literal(_)));
     let mut results = 0;
     for mut combination in 0..combinations {
         let mut context = Context::with_env(Arc::clone(&ENV));
@@ -286,6 +287,12 @@ fn try_samples(
                 | ExecutionError::ValuesNotComparable(..),
             ) => 0,
             Err(error) if variables.is_empty() => return Err(Some(error)),
+            // These errors depend only on the last argument: a time zone, or a size.
+            Err(ExecutionError::FunctionError { function, message })
+                if ends_in_literal && matches!(&*function, "timezone" | "readInt") =>
+            {
+                return Err(Some(ExecutionError::FunctionError { function, message }));
+            }
             // Another value of the same type may succeed.
             Err(_) => Types::ANY.0,
         };
