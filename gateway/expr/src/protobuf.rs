@@ -57,6 +57,12 @@ impl MessageType {
         })
     }
 
+    /// Returns whether the type has a field with this name.
+    #[must_use]
+    pub fn has_field(&self, name: &str) -> bool {
+        self.0.get_field_by_name(name).is_some()
+    }
+
     pub(crate) fn decode(&self, payload: &[u8]) -> Document {
         let decode = || {
             // The library's memory is not limited, and two bytes can make a message.

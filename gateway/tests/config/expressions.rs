@@ -338,6 +338,8 @@ fn protobuf_types_come_from_a_descriptor_file() {
     let mut envelope = message(&route, "plant/7", "\x08\x07");
     assert_eq!(apply(&route, &[], &mut envelope).unwrap(), "x/7");
     assert_eq!(envelope.payload, "\x08\x08");
+    let misspelled = keys("read = 'app.Reading'").replace("protobuf.id +", "protobuf.nope +");
+    assert!(errors(&misspelled).contains("has no field `nope`"));
     assert!(errors(&keys("read = 'Reading'")).contains("only `app.Reading`"));
     assert!(errors(&keys("write = 'app.Reading'")).contains("type of `protobuf` is unknown"));
 }

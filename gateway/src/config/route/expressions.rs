@@ -81,9 +81,22 @@ pub(super) fn compile_route(
     check_replaced_headers(draft, destination, out);
     check_withheld_headers(draft, destination, ordering_key, out);
     let [input_type, output_type] = message_types(draft, out).unwrap_or_default();
-    let mut compile_key = |key: &str, text: Option<&String>, result| {
-        compile(text?, result, options, section.value(key), out)
+    let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
+        let expression = compile(text, result, options, location.clone(), out)?;
+        let fields = expression.fields_of("protobuf").unwrap_or_default();
+        let lacks = |name: &&&str| {
+            input_type
+                .as_ref()
+                .is_some_and(|read| !read.has_field(name))
+        };
+        if let Some(name) = fields.iter().find(lacks) {
+            report!(out, error "E058" at location, "the type of `protobuf.read` has no field `{name}`";
+                help: "write the name as in the `.proto` file");
+        }
+        Some(expression)
     };
+    let mut compile_key =
+        |key: &str, text: Option<&String>, result| compile(text?, result, section.value(key), out);
     let when = compile_key("when", options.when.as_ref(), Types::BOOL);
     let split = compile_key("split", options.split.as_ref(), Types::COLLECTION);
     let on_change = options
@@ -106,7 +119,7 @@ pub(super) fn compile_route(
     let mut compile_template = |template: Option<&Template>, location: Location| {
         let texts = template.into_iter().flat_map(Template::expressions);
         texts
-            .filter_map(|text| compile(text, Types::TEXT, options, location.clone(), out))
+            .filter_map(|text| compile(text, Types::TEXT, location.clone(), out))
             .collect()
     };
     let dedup_header = options.dedup.as_ref().map(|dedup| dedup.header.as_str());
