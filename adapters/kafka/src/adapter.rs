@@ -96,6 +96,8 @@ impl Adapter for KafkaAdapter {
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
             parallel: Support::Yes,
+            is_partitioned: true,
+            ordering_unit: "record key",
             ..SourceCaps::new(&KAFKA)
         }
     }

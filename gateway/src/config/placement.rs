@@ -9,7 +9,7 @@ use std::sync::Arc;
 use weida_bridge::RouteId;
 use weida_bridge::adapter::{AnyInstance, AnySpec};
 use weida_bridge::cluster::PRIMARY_SHARD;
-use weida_bridge::engine::{DeadLetterTarget, End, Ordering, RouteSettings};
+use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Overflow, RouteSettings};
 
 use super::{Config, DeadLetterTo, RouteConfig};
 
@@ -97,7 +97,10 @@ impl Config {
                     .messages_per_second
                     .is_some_and(|rate| rate.get() > 0)
         });
-        let keeps_queue_order = !is_from_clients && route.source.out_of_order_reason.is_none();
+        // When a partition moves to another shard, its new messages would overtake spooled ones.
+        let shards_keep_order =
+            is_from_clients || route.source.is_partitioned && route.overflow != Overflow::Spill;
+        let keeps_queue_order = !shards_keep_order && route.source.out_of_order_reason.is_none();
         let reasons = [
             (route.ordering != Ordering::None, "it sets `ordering`"),
             (route.ordering_key.is_some(), "it sets `ordering_key`"),

@@ -32,6 +32,7 @@ fn load(shards: usize, routes: &str) -> Arc<Config> {
             {{ name = "nats", url = "nats://localhost", required = true }},
             {{ name = "site", url = "mqtt://localhost:1884", required = true }},
             {{ name = "rabbit", url = "amqp://localhost", protocol = "amqp091" }},
+            {{ name = "kafka", url = "kafka://localhost" }},
             {{ name = "web", url = "http://localhost:8080" }},
         ]
         acl = [{{ principals = ["anonymous"], listener = "mqtt", publish = ["#"] }}]
@@ -58,6 +59,8 @@ fn routes_run_on_every_shard_unless_something_needs_one_place() {
         (CLIENTS, STREAM, &dead_letters(QUEUE), None),
         (CONSUMER, TO_CLIENTS, UNORDERED, None),
         (QUEUE, STREAM, UNORDERED, None),
+        ("{ broker = 'kafka', topic = 't' }", STREAM, "", None),
+        ("{ broker = 'kafka', topic = 't' }", STREAM, "overflow = 'spill'", Some("keeps the order")),
         ("{ broker = 'nats', subject = 'a', queue = 'g' }", TO_CLIENTS, "", None),
         (CLIENTS, SITE, "", Some("destination exists only once")),
         (CLIENTS, "{ broker = 'nats', bucket = 'b' }", "", Some("single writer")),

@@ -210,6 +210,9 @@ pub struct SourceCaps {
     /// Whether every shard of a cluster can run this source, and receives a share of the messages.
     /// A [sharded](super::Adapter::SHARDED) listener always can.
     pub parallel: Support,
+    /// Whether the broker gives all messages of a key to one reader, so that they keep their order
+    /// when several shards read the source.
+    pub is_partitioned: bool,
     /// The ways in which the source can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -240,6 +243,7 @@ impl SourceCaps {
             has_user_names: false,
             ordering_unit: "topic",
             out_of_order_reason: None,
+            is_partitioned: false,
             buffer: (4096, 16 << 20),
             namespace: None,
             namespace_header: None,
