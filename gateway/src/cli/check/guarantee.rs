@@ -51,7 +51,7 @@ pub(super) fn placement(config: &Config, route: &RouteConfig) -> String {
     match config.single_shard_reason(route) {
         _ if !config.has_several_shards() => String::new(),
         Some(reason) => format!("; runs on shard 0 ({reason})"),
-        None if route.source.is_queue => {
+        None if route.source.is_queue && !route.source.is_partitioned => {
             "; runs on every shard, and order holds only within each".to_owned()
         }
         None => "; runs on every shard".to_owned(),
