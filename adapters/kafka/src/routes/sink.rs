@@ -5,6 +5,7 @@
 //! [`Outbox`] passes it one batch per partition at a time.
 
 mod inspect;
+mod linger;
 mod outbox;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use weida_bridge::{Delivery, DropCause, Outcome, Route, SinkHandle};
 use weida_net::{Disconnect, OpenConnection};
 
 use self::inspect::{Inspection, inspect};
+use self::linger::Linger;
 use self::outbox::{BatchResult, Outbox};
 use super::ReportedState;
 use super::headers::SOURCE_TOPIC;
@@ -131,6 +133,7 @@ impl Sink {
         let mut timer = std::pin::pin!(sleep_until(Instant::now()));
         let (mut deliveries, mut is_closed) = (Vec::new(), false);
         let (mut ending, mut unreachable_since) = (None, None);
+        let mut linger = Linger::new();
         loop {
             let mut is_due = false;
             tokio::select! {
@@ -151,19 +154,23 @@ impl Sink {
                         return ending.unwrap_or(end);
                     }
                 }
-                Some(result) = batches.next() => {
-                    outbox.finish(result);
-                    // The batches of one request finish together, and so start together.
-                    while let Some(Some(result)) = batches.next().now_or_never() {
-                        outbox.finish(result);
-                    }
-                }
+                Some(result) = batches.next() => outbox.finish(result),
                 received = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH),
                     if !is_closed && ending.is_none() => is_closed = received.is_none(),
             }
-            if !is_closed && ending.is_none() && deliveries.is_empty() {
-                let more = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH);
-                is_closed = more.now_or_never() == Some(None);
+            if !is_closed && ending.is_none() {
+                let receive = || {
+                    if !is_closed && deliveries.len() < RECEIVE_BATCH {
+                        let more = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH);
+                        is_closed = more.now_or_never() == Some(None);
+                    }
+                    deliveries.len()
+                };
+                linger.gather(receive).await;
+            }
+            // The batches of one request finish together, and so start together.
+            while let Some(Some(result)) = batches.next().now_or_never() {
+                outbox.finish(result);
             }
             for delivery in deliveries.drain(..) {
                 self.enqueue(delivery, outbox);
