@@ -51,7 +51,7 @@ pub(crate) struct Listener {
 /// A cluster whose topics are replicated to all nodes, and are not created automatically.
 pub(crate) struct Kafka {
     pub(crate) nodes: Vec<Node>,
-    /// A relay for each node. A client that connects to one is told to use only these.
+    /// A relay for each node. The brokers advertise only these addresses to a relayed client.
     pub(crate) relays: Vec<TcpRelay>,
     /// The addresses without a relay.
     pub(crate) direct: Vec<SocketAddr>,

@@ -1,7 +1,7 @@
 //! Writes a route's messages to Kafka with an idempotent producer.
 //!
 //! The library retries a batch for up to two minutes, and Kafka discards the copies. When it gives a
-//! batch up, it goes on with the next one of the partition, which would break the order. So the
+//! batch up, it continues with the next one of the partition, which would break the order. So the
 //! [`Outbox`] passes it one batch per partition at a time.
 
 mod inspect;

@@ -25,7 +25,7 @@ pub(crate) struct Forward {
     pub(crate) is_durable: bool,
     /// Whether it comes from a route that may lose it, and so need not wait for an absent shard.
     pub(crate) is_at_most_once: bool,
-    /// Whether it is a will, which nobody would send again.
+    /// Whether it is a will, which no client resends.
     pub(crate) is_will: bool,
     /// If a message with this key is not delivered, the following ones must not overtake its retry.
     pub(crate) order_key: Option<u64>,
