@@ -407,3 +407,28 @@ fn otherwise_neither_joins_nor_shares_queues() {
             .is_empty()
     );
 }
+
+#[test]
+fn template_examples_give_the_documented_names() {
+    let page = std::fs::read_to_string(repository_path("docs/templates.md")).unwrap();
+    let rows = page.lines().filter(|line| line.starts_with("| `plant/"));
+    let rows = rows.map(|row| {
+        let cells = Vec::from_iter(row.split('|').map(|cell| cell.trim_matches([' ', '`'])));
+        let ["", filter, topic, destination, template, name, ""] = cells[..] else {
+            panic!("{row}");
+        };
+        let target = match destination {
+            "MQTT" => "broker = 'b'",
+            "RabbitMQ" => "broker = 'rabbit', exchange = 'e'",
+            _ => "broker = 'nats'",
+        };
+        let source = BROKERS.replace("plant/#", filter);
+        let route = load(&format!(
+            "{source}to = {{ {target}, topic = '{template}' }}"
+        ))
+        .remove(0);
+        let mut envelope = message(&route, topic, "");
+        assert_eq!(apply(&route, &[], &mut envelope).unwrap(), name);
+    });
+    assert!(rows.count() >= 6);
+}
