@@ -44,7 +44,9 @@ pub use self::load::{
 #[cfg(feature = "cluster")]
 pub use self::placement::Placement;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
-pub use self::reference::{DefaultKey, KeyDoc, default_file, defaults, keys, reference};
+pub use self::reference::{
+    DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,
+};
 pub use self::route::*;
 pub use self::schema::json_schema;
 pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};

@@ -1,11 +1,10 @@
-//! Generates the configuration reference page, the key list of the man page and the default values
-//! from the JSON schemas.
+//! Derives the keys of the book's reference and of the man page, and the default values, from the
+//! JSON schemas.
 
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 use weida_bridge::adapter::{AnyAdapter, AnyEnd};
-use weida_bridge::config::legacy::{self, Change};
 use weida_bridge::config::{Section, schema};
 
 use super::Config;
@@ -89,59 +88,48 @@ impl TableSchema {
     }
 }
 
-/// Returns the Markdown tables of all keys, followed by the keys of earlier versions.
+/// The keys that one table has for all protocols, or that one adapter adds to it.
+#[derive(Debug, Clone)]
+pub struct TableReference {
+    /// The dotted path, such as `broker` or `route.from`.
+    pub path: &'static str,
+    /// The adapter that adds the keys.
+    pub adapter: Option<AnyAdapter>,
+    /// The keys in declaration order, each followed by the keys nested in it.
+    pub keys: Vec<KeyReference>,
+}
+
+/// One key of a [`TableReference`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyReference {
+    /// The dotted path within the table.
+    pub path: String,
+    /// The accepted values, as Markdown.
+    pub value_type: String,
+    /// Whether the table that holds the key must have it.
+    pub is_required: bool,
+    /// The default, unless it is empty or derived from other keys.
+    pub default: Option<Value>,
+    /// The key's JSON Schema, which has its description.
+    pub schema: Value,
+}
+
+/// Returns the contents of the book's configuration reference.
 #[must_use]
-pub fn reference(adapters: &[AnyAdapter]) -> String {
-    let mut page = String::new();
-    for table in tables(adapters) {
-        let keys = flatten(&table.schema, "");
-        if keys.is_empty() {
-            continue;
-        }
-        let (header, description) = (table.header(), schema::description(&table.schema));
-        page += &match (&table.adapter, table.path.split_once('.')) {
-            (None, _) => format!("\n### `{header}`\n\n{description}\n\n"),
-            (Some(_), Some((_, end))) => {
-                format!("\n#### `{end}`{}\n\n", table.adapter_label(": ", ""))
-            }
-            (Some(adapter), None) => format!("\n#### `{header}`: {}\n\n", adapter.title),
-        };
-        page += "| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n";
-        for key in keys {
-            let (path, schema) = (&key.path, key.schema);
-            let name = match schema["x-type"] == "secret" {
-                _ if schema.get("x-form-of").is_some() => continue,
-                true => format!("`{path}_env`, `{path}_file`, `{path}`"),
-                false => format!("`{path}`"),
-            };
-            let default = match key.default() {
-                _ if key.is_required => "required".to_owned(),
-                Some(value) => format!("`{value}`"),
-                None => String::new(),
-            };
-            let (value, meaning) = (value_type(schema), schema::description(schema));
-            let meaning = meaning.replace('|', "\\|");
-            page += &format!("| {name} | {value} | {default} | {meaning} |\n");
-        }
-    }
-    page += "\n### Keys of earlier versions\n\nOld names still work. An obsolete key is ignored \
-             with warning W020.\n\n| Table | Old | Now |\n| --- | --- | --- |\n";
-    for row in legacy::rows() {
-        let key = row.key;
-        let (old, now) = match &row.change {
-            Change::Renamed(new) => (format!("`{key}`"), format!("`{new}`")),
-            Change::Value(old, new) => (format!("`{key}`: `{old}`"), format!("`{new}`")),
-            Change::Obsolete(reason) => (format!("`{key}`"), format!("Obsolete: {reason}.")),
-            Change::Mistake(_) => continue,
-        };
-        let table = match (row.table, row.protocols.join(", ").as_str()) {
-            ("", _) => "top level".to_owned(),
-            (table, "") => format!("`{table}`"),
-            (table, protocols) => format!("`{table}` ({protocols})"),
-        };
-        page += &format!("| {table} | {old} | {now} |\n");
-    }
-    page
+pub fn reference(adapters: &[AnyAdapter]) -> Vec<TableReference> {
+    let describe = |key: Key<'_>| KeyReference {
+        value_type: value_type(key.schema),
+        is_required: key.is_required,
+        default: key.default().cloned(),
+        schema: key.schema.clone(),
+        path: key.path,
+    };
+    let describe_table = |table: TableSchema| TableReference {
+        keys: Vec::from_iter(flatten(&table.schema, "").into_iter().map(describe)),
+        path: table.path,
+        adapter: table.adapter,
+    };
+    tables(adapters).into_iter().map(describe_table).collect()
 }
 
 /// One key as the manual page shows it.

@@ -19,6 +19,7 @@ mod pairs;
 mod placement;
 mod queues;
 mod reference;
+mod reference_pages;
 mod rules;
 mod sockets;
 

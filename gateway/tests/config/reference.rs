@@ -1,30 +1,12 @@
-//! Tests of the generated configuration reference, JSON Schema and default file.
+//! Tests of the generated key list, JSON Schema and default file, and of the list of codes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use weida_gateway::config::{default_file, json_schema, keys, reference};
+use weida_gateway::config::{default_file, json_schema, keys};
 use weida_gateway::registry::adapters;
 
 use super::repository_path;
-
-const MARKER: &str = "<!-- Generated from the configuration structs. BLESS=1 rewrites it. -->\n";
-
-#[test]
-fn reference_page_is_up_to_date() {
-    let page = repository_path("docs/configuration.md");
-    let text = std::fs::read_to_string(&page).unwrap();
-    let (head, written) = text.split_once(MARKER).unwrap();
-    let generated = reference(&adapters());
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&page, format!("{head}{MARKER}{generated}")).unwrap();
-    } else {
-        assert!(
-            written == generated,
-            "docs/configuration.md is outdated: run with BLESS=1"
-        );
-    }
-}
 
 #[test]
 fn every_key_is_described_and_the_list_starts_with_broker_name_and_url() {
@@ -114,7 +96,7 @@ fn page_explains_exactly_the_codes_in_use() {
         .map(String::as_str)
         .filter(is_code)
         .collect();
-    let page = std::fs::read_to_string(repository_path("docs/configuration.md")).unwrap();
+    let page = std::fs::read_to_string(repository_path("docs/configuration/codes.md")).unwrap();
     let rows = page
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
