@@ -4,10 +4,18 @@ use std::path::PathBuf;
 
 /// Returns the path of a workspace binary in the target directory and profile of the running test.
 ///
+/// If `WEIDA_TEST_GATEWAY` is set, it replaces `weida-gateway`. It is the absolute path of another
+/// build, or of a script that runs one.
+///
 /// # Errors
 ///
 /// Returns [`MissingBin`], whose message includes the command that builds it.
 pub fn bin(name: &str) -> Result<PathBuf, MissingBin> {
+    if name == "weida-gateway"
+        && let Some(path) = std::env::var_os("WEIDA_TEST_GATEWAY")
+    {
+        return Ok(path.into());
+    }
     let missing = |searched: Vec<PathBuf>| MissingBin {
         name: name.to_owned(),
         searched,
