@@ -26,6 +26,8 @@ group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools h
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
 group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge kafka"
+# Not a group of this tier: only `compat-tests/long arm64` installs it.
+group_needs[arm64]="python root podman dpkg mosquitto nats-versions arm64-tools arm64-rust"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
@@ -83,6 +85,9 @@ prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook actionlint shel
     "conda/bin/helm conda/bin/mdbook conda/bin/actionlint"
 prerequisite kube-apiserver conda-forge 530 "kubernetes-server=1.34 etcd" \
     "kubernetes/bin/kube-apiserver kubernetes/bin/etcd"
+prerequisite arm64-tools apt 300 "gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user" \
+    "aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/lib/libc.a qemu-aarch64"
+prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-gnu"
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
@@ -102,6 +107,7 @@ is_installed() {
     local item
     case "$1" in
         root) is_root && unshare --mount --net true 2>/dev/null ;;
+        arm64-rust) [ -d "$(rustc --print target-libdir --target "${packages_of[$1]}")" ] ;;
         python3) python3 -c 'import ensurepip' 2>/dev/null ;;
         python) is_current "$here/python-requirements.txt" "$venv/installed" ;;
         node) has_command node && is_current "$here/clients/package-lock.json" "$cache/node/installed" ;;
@@ -138,6 +144,7 @@ obstacle() {
     case "${source_of[$1]}" in
         none) echo "a container engine needs root and permission to create namespaces" ;;
         conda-forge) has_command micromamba || echo "needs micromamba (https://mamba.readthedocs.io)" ;;
+        rustup) has_command rustup || echo "needs rustup (https://rustup.rs)" ;;
         apt)
             if ! has_command apt-get; then
                 echo "not Debian: needs its packages ${packages_of[$1]}"
@@ -167,7 +174,7 @@ usage() {
 # Adds $1 to `selected`, or exits if it is not a group.
 selected=()
 select_group() {
-    if [ -z "$1" ] || [ -z "${group_needs[$1]:-}" ]; then
+    if [ -z "$1" ] || [ -z "${group_summary[$1]:-}" ]; then
         printf 'error: unknown group or option: %s\n\n' "$1" >&2
         usage >&2
         exit 2
