@@ -360,11 +360,7 @@ fn mosquitto_migration_example_is_valid() {
 
 #[test]
 fn introductory_examples_have_no_diagnostics() {
-    for name in [
-        "../README.md",
-        "../docs/quick-start.md",
-        "../docs/configuration.md",
-    ] {
+    for name in ["../README.md", "../docs/quick-start.md"] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let page = std::fs::read_to_string(page).unwrap();
         let (_, rest) = page.split_once("```toml\n").unwrap();
@@ -437,8 +433,10 @@ fn cluster_example_is_valid() {
 
 #[test]
 fn access_control_examples_are_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/acl.md");
-    let page = std::fs::read_to_string(page).unwrap();
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let pages = ["acl.md", "security-reference.md"];
+    let page = pages.map(|name| std::fs::read_to_string(docs.join(name)).unwrap());
+    let page = page.concat();
     let folder = tempfile::tempdir().unwrap();
     write_secret(&folder.path().join("passwd"), "");
     for block in page.split("```toml\n").skip(1) {
