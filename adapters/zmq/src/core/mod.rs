@@ -37,6 +37,8 @@ use pipe::Pipe;
 pub use pipe::Traffic;
 pub(crate) use prefetch::PrefetchBuffer;
 use prefixes::PrefixTable;
+#[cfg(feature = "bridge")]
+pub(crate) use prefixes::has_prefix;
 pub(crate) use refusals::{PeerOrigin, RefusalTracker};
 
 use crate::error::Error;

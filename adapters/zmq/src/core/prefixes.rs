@@ -5,6 +5,15 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+/// Returns whether `bytes` starts with `prefix`, without calling `memcmp` for an empty prefix.
+///
+/// Empty topics and prefixes are common in ZeroMQ. An empty slice has a dangling pointer, and the
+/// masked load in glibc's AVX-512 `memcmp` is very slow at an unmapped address.
+#[inline]
+pub(crate) fn has_prefix(bytes: &[u8], prefix: &[u8]) -> bool {
+    prefix.is_empty() || bytes.starts_with(prefix)
+}
+
 /// Calls `visit` for each key of `map` that is a prefix of `topic`, longest first, until it returns
 /// `false`.
 ///
@@ -16,6 +25,15 @@ pub(crate) fn visit_prefixes<V>(
     topic: &[u8],
     mut visit: impl FnMut(&V) -> bool,
 ) {
+    // The common case of a single prefix needs no search.
+    if map.len() == 1
+        && let Some((key, value)) = map.first_key_value()
+    {
+        if has_prefix(topic, key) {
+            visit(value);
+        }
+        return;
+    }
     let mut limit = topic;
     let mut include = true;
     loop {
@@ -27,7 +45,7 @@ pub(crate) fn visit_prefixes<V>(
         let Some((key, value)) = map.range::<[u8], _>((Bound::Unbounded, upper)).next_back() else {
             return;
         };
-        if limit.starts_with(key) {
+        if has_prefix(limit, key) {
             if !visit(value) || key.is_empty() {
                 return;
             }

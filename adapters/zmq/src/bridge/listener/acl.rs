@@ -8,6 +8,8 @@ use weida_bridge::access::acl::{
 use weida_bridge::access::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
+use crate::core::has_prefix;
+
 /// The start of some topics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Prefix(Box<str>);
@@ -36,7 +38,7 @@ impl Pattern for Prefix {
     }
 
     fn matches(&self, topic: &[u8]) -> bool {
-        topic.starts_with(self.0.as_bytes())
+        has_prefix(topic, self.0.as_bytes())
     }
 
     fn covers(&self, prefix: &[u8]) -> Coverage {

@@ -18,6 +18,7 @@ use crate::bridge::config::settings::{SocketSettings, SourceRoute};
 use crate::bridge::routes::cbor::MAX_FRAMES;
 use crate::bridge::routes::frames::{FEED_HEADER, ParsedMessage, SHAPE_HEADER, Shape};
 use crate::bridge::socket_context::PeerSession;
+use crate::core::has_prefix;
 
 /// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
 /// message that exceeds `max_message_bytes` by more than this.
@@ -197,7 +198,7 @@ impl RouteInput {
             trace,
             headers,
         } = self.parse(body)?;
-        if !first.starts_with(&topic) {
+        if !has_prefix(first, &topic) {
             authorize(&topic)?;
         }
         if payload.len() > self.max_message_bytes {
@@ -279,7 +280,10 @@ impl RouteInput {
     }
 
     fn topic(&mut self, frame: &Bytes) -> Result<Topic, ConversionError> {
-        if let Some((_, topic)) = self.last_topic.as_ref().filter(|(last, _)| last == frame) {
+        if let Some((last, topic)) = &self.last_topic
+            && last.len() == frame.len()
+            && has_prefix(frame, last)
+        {
             return Ok(topic.clone());
         }
         let name = self.config.topic_encoding.read(frame).map_err(|cause| {
