@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::header::{HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::http::Extensions;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, Uri};
@@ -133,7 +133,10 @@ pub enum HttpError {
 /// its responses have been dropped.
 #[derive(Debug)]
 pub struct HttpClient {
+    /// The scheme and the authority that the pool sees.
     origin: Uri,
+    /// The default `Host`. HTTP/2 has none.
+    host: Option<HeaderValue>,
     options: Arc<HttpOptions>,
     pool: Arc<Pool>,
     /// The connections that have served a request since the last reset, and whether each is open.
@@ -145,9 +148,17 @@ impl HttpClient {
     #[must_use]
     pub fn new(endpoint: HttpEndpoint, options: HttpOptions) -> Self {
         let (endpoint, options) = (Arc::new(endpoint), Arc::new(options));
+        let (mut origin, pool) = (endpoint.origin(), Pool::new(&endpoint, &options));
+        let authority = origin.authority().filter(|_| !options.http2);
+        let host = authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok());
+        if host.is_some() && pool.connector.forwarding_proxy().is_none() {
+            // The pool does not send this origin, but hashes it bytewise several times per request.
+            origin = Uri::from_static("http://a");
+        }
         Self {
-            origin: endpoint.origin(),
-            pool: Arc::new(Pool::new(&endpoint, &options)),
+            origin,
+            host,
+            pool: Arc::new(pool),
             served: Mutex::default(),
             options,
         }
@@ -283,6 +294,10 @@ impl HttpClient {
         parts.path_and_query = Some(target.unwrap_or_else(|| PathAndQuery::from_static("/")));
         *request.uri_mut() = Uri::from_parts(parts).expect("the URI has all three parts");
         request.headers_mut().entry(USER_AGENT).or_insert(AGENT);
+        if let Some(host) = &self.host {
+            let field = request.headers_mut().entry(HOST);
+            field.or_insert_with(|| host.clone());
+        }
         if let Some(login) = self.proxy_authorization() {
             request.headers_mut().insert(PROXY_AUTHORIZATION, login);
         }
@@ -303,12 +318,14 @@ impl Pool {
     fn new(endpoint: &Arc<HttpEndpoint>, options: &Arc<HttpOptions>) -> Self {
         let connector = Arc::new(HttpConnector::new(endpoint, options));
         let (demand, tasks) = (Demand::default(), CancellationToken::new());
-        let shared = (Arc::clone(&connector), demand.clone(), Arc::clone(options));
+        // The pool clones the service twice for each request.
+        let shared = Arc::new((Arc::clone(&connector), demand.clone(), Arc::clone(options)));
         let connect = ServiceBuilder::new()
             .map_response(TokioIo::new)
             .service_fn(move |_: Uri| {
-                let (connector, demand, options) = shared.clone();
+                let shared = Arc::clone(&shared);
                 async move {
+                    let (connector, demand, options) = &*shared;
                     let counted = demand.wait_to_connect().await;
                     let counted = counted.ok_or(Disconnect::SHUTDOWN)?;
                     let resets = connector.resets();
@@ -320,6 +337,7 @@ impl Pool {
             });
         // The pool retries a request only if no byte of it was written.
         let client = Client::builder(PoolExecutor(tasks.clone()))
+            .set_host(false)
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .http1_max_buf_size(MAX_HEAD_BYTES)

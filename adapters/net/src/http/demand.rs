@@ -43,8 +43,16 @@ impl Demand {
     }
 
     fn count(&self, amount: isize) -> Counted {
-        self.0.send_modify(|demand| *demand += amount);
+        self.add(amount);
         Counted(self.clone(), amount)
+    }
+
+    /// Changes the demand, and wakes the waiting dials only if a connection is missing.
+    fn add(&self, amount: isize) {
+        self.0.send_if_modified(|demand| {
+            *demand += amount;
+            *demand > 0
+        });
     }
 
     /// Waits until a connection is missing, and counts it. Returns `None` if the request has got
@@ -71,7 +79,7 @@ impl Demand {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.0.0.send_modify(|demand| *demand -= self.1);
+        self.0.add(-self.1);
     }
 }
 

@@ -190,7 +190,8 @@ impl RequestEncoder {
         messages: &[Delivery],
     ) -> Result<Request<Bytes>, EncodeError> {
         let configured = self.server.fields();
-        let mut fields = HeaderMap::with_capacity(configured.len() + 5);
+        // Includes the fields that the client adds, so that the map does not have to grow.
+        let mut fields = HeaderMap::with_capacity(configured.len() + 10);
         let body = match self.format {
             Some(format) => self.encode_batch(format, messages, &mut fields),
             None => self.encode_message(&messages[0].envelope, &mut fields)?,
