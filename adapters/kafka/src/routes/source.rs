@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
-use weida_bridge::metrics::Counter;
+use weida_bridge::metrics::{Counter, MetricsScope};
 use weida_bridge::{GatewayId, SourceHandle};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
@@ -64,6 +64,8 @@ pub(crate) struct Source {
     state: ReportedState,
     assignments: Counter,
     records_lost: Counter,
+    /// Owns the route's series, so that they end with it.
+    _metrics: MetricsScope,
 }
 
 /// What the latest look at the partitions' ends has shown.
@@ -92,7 +94,7 @@ impl Source {
     ) -> Result<Self, ComponentError> {
         let route = &endpoint.spec.route.id;
         let labels = [("broker", &*broker.name), ("route", route.as_str())];
-        let metrics = cx.metrics.with_labels(&labels);
+        let metrics = cx.metrics.child().with_labels(&labels);
         let target = format!(
             "broker {:?}, topic {:?}",
             broker.name, endpoint.config.topic
@@ -106,6 +108,7 @@ impl Source {
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
             records_lost: metrics.counter(&RECORDS_LOST),
+            _metrics: metrics,
         };
         if let Some(group) = &endpoint.config.group {
             source.set_group(group);
