@@ -170,6 +170,8 @@ pub(crate) struct Shared {
     driver: Option<Waker>,
     /// When the driver's timer fires.
     timer_deadline: Option<Instant>,
+    /// Whether the driver waits for the store.
+    has_store_calls: bool,
 }
 
 impl Shared {
@@ -245,6 +247,7 @@ impl Engine {
                 next_sink: None,
                 driver: None,
                 timer_deadline: None,
+                has_store_calls: false,
             }),
             id,
             store,
@@ -311,6 +314,7 @@ impl Engine {
                     store.set_spooled_bytes(shared.core.spooled_bytes());
                 }
                 shared.timer_deadline = shared.core.poll_timeout(now);
+                shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
                 shared.driver = Some(cx.waker().clone());
                 (shared.timer_deadline, shared.core.is_store_idle())
             });
@@ -356,6 +360,14 @@ impl Engine {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.lock().core.is_closed()
+    }
+
+    /// Returns whether the route is closed and has finished its writes, so that another engine may
+    /// take over its store.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        let shared = self.lock();
+        shared.core.is_closed() && shared.core.is_store_idle() && !shared.has_store_calls
     }
 
     /// Returns whether an undeliverable message has halted the route.

@@ -79,8 +79,7 @@ impl ForwardContext {
         let engine = &route.engine;
         let handle = ForwardHandle::new(engine.clone());
         let forward = async {
-            loop {
-                route.wait_until_running().await;
+            while route.wait_until_running().await {
                 tokio::select! {
                     never = sender::run(&self, &handle, &service) => match never {},
                     () = route.wait_until_stopped() => handle.disconnected(true),

@@ -121,6 +121,7 @@ pub(super) async fn run(
             preparation = wait_for_preparation(&mut reload) => {
                 let Some(reload) = reload.take() else { continue };
                 let result = gateway.finish_reload(reload.trigger, preparation).await;
+                gateway.release_unused_routes();
                 for waiter in reload.waiters {
                     // A caller that has disconnected finds the result in the log.
                     drop(waiter.send(result.clone()));
@@ -131,6 +132,9 @@ pub(super) async fn run(
                 reload.get_or_insert_with(check);
             }
             now = ticks.tick() => {
+                if !is_reloading {
+                    gateway.release_unused_routes();
+                }
                 let (state, config) = (&gateway.state, &gateway.config);
                 state.tick();
                 gateway.manager.ping_watchdog();

@@ -158,6 +158,12 @@ impl Gateway {
         own.chain(shards.map(|shard| (Some(shard.index), &shard.topology)))
     }
 
+    /// Frees the removed routes that are no longer in use. Do not call this during a reload.
+    pub(super) fn release_unused_routes(&self) {
+        self.topologies()
+            .for_each(|(_, topology)| topology.routes.release_unused());
+    }
+
     /// Returns the status for the service manager.
     pub(super) fn status_line(&self) -> String {
         if self.is_standby() {

@@ -69,6 +69,8 @@ pub struct RouteShared {
     is_stopped: watch::Sender<bool>,
     /// Held by the route's [`Orphan`], and during a move to the route.
     orphan_lock: Arc<Mutex<()>>,
+    /// Cancelled when the registry has forgotten the route. Ends its tasks.
+    released: CancellationToken,
 }
 
 impl RouteShared {
@@ -94,6 +96,7 @@ impl RouteShared {
             moves: (moves, Mutex::new(move_rx)),
             is_stopped: watch::Sender::new(true),
             orphan_lock: Arc::default(),
+            released: CancellationToken::new(),
         })
     }
 
@@ -106,8 +109,29 @@ impl RouteShared {
         self.engine.counters().spooled + dead_letters as u64
     }
 
-    /// Runs the route's background work until `stop`. The engine closes when `close_routes` or
-    /// `stop` is cancelled.
+    /// Returns whether the route has stopped, has nothing in the store, and is not part of a move.
+    fn is_unused(&self) -> bool {
+        let is_needed = |storage: &RouteStorage| {
+            storage.has_delivered_rows() || storage.records().is_moving(self.spool_name.as_str())
+        };
+        self.is_stopped()
+            && self.engine.has_ended()
+            && !self.storage.as_deref().is_some_and(is_needed)
+            && self.orphan_lock.try_lock().is_ok()
+            && self.stored_messages() == 0
+    }
+
+    /// Ends the tasks of an [unused](Self::is_unused) route.
+    fn release(&self) {
+        self.released.cancel();
+        // The engine reports the size only when it runs, and a move does not wake it.
+        if let Some(storage) = &self.storage {
+            storage.set_spooled_bytes(0);
+        }
+    }
+
+    /// Runs the route's background work until `stop`, or until the route is released. The engine
+    /// closes when `close_routes` or `stop` is cancelled.
     pub(crate) async fn run(
         self: Arc<Self>,
         close_routes: CancellationToken,
@@ -123,7 +147,8 @@ impl RouteShared {
             tokio::join!(storage.clean_history(), self.run_replays(storage), moves);
         };
         let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
-        tokio::join!(biased; close, engine.run(stop.clone()), maintenance);
+        let run = async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance) };
+        self.released.run_until_cancelled(run).await;
     }
 
     async fn run_replays(&self, storage: &RouteStorage) {

@@ -49,10 +49,12 @@ impl RouteShared {
         let _: bool = changes.wait_for(|is_stopped| *is_stopped).await.is_ok();
     }
 
+    /// Returns `false` if the route is released, and so never runs again.
     #[cfg(feature = "cluster")]
-    pub(crate) async fn wait_until_running(&self) {
+    pub(crate) async fn wait_until_running(&self) -> bool {
         let mut changes = self.is_stopped.subscribe();
-        let _: bool = changes.wait_for(|is_stopped| !is_stopped).await.is_ok();
+        let running = changes.wait_for(|is_stopped| !is_stopped);
+        self.released.run_until_cancelled(running).await.is_some()
     }
 
     /// Waits until the route has stopped and no command works on it. Returns `None` if it has no

@@ -4,11 +4,12 @@
 //! | --- | --- |
 //! | unchanged | Nothing. |
 //! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
-//! | removed | It has `drain_timeout` to deliver its messages, and is then closed. |
+//! | removed | It has `drain_timeout` to deliver its messages, and is then closed. It is forgotten once it has nothing in the store. |
 //! | renamed | The old route drains like a removed one. The route with the new name then takes over its stored messages, and starts. |
 //! | moved between this shard and shard 0 | The old route drains first. Its stored messages are then forwarded to shard 0. |
 
 mod pauses;
+mod release;
 mod renames;
 
 use std::collections::{HashMap, HashSet};
@@ -81,7 +82,7 @@ pub(crate) trait Forwarder: Send + Sync {
 /// The [shared value](Process::shared) that is set if the process is one of several shards.
 pub(crate) type ForwarderSlot = OnceLock<Arc<dyn Forwarder>>;
 
-/// The active routes, and the state of every route that has existed since startup.
+/// The active routes, and the removed ones that are still in use.
 #[derive(Debug)]
 pub(crate) struct RouteRegistry {
     process: Arc<Process>,
@@ -90,8 +91,7 @@ pub(crate) struct RouteRegistry {
     tracer: Arc<Tracer>,
     /// The rate limiter that the routes of each tenant share.
     tenant_rate_limiters: HashMap<Arc<str>, Arc<RateLimiter>>,
-    /// The state of every route since startup. A route that is removed and added again keeps its
-    /// spool and counters.
+    /// The state of each route, until it is [released](Self::release_unused).
     known: Mutex<HashMap<EngineKey, KnownRoute>>,
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.

@@ -36,6 +36,8 @@ pub(crate) struct ReplayHistory {
     stored_bytes: AtomicU64,
     /// Whether the store rejected the last write.
     is_full: AtomicBool,
+    /// Whether the last cleanup left rows. `stored_bytes` can omit those of an earlier run.
+    found_rows: AtomicBool,
 }
 
 impl ReplayHistory {
@@ -46,12 +48,18 @@ impl ReplayHistory {
             next_counter: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
+            found_rows: AtomicBool::new(false),
         })
     }
 
     /// Returns the total size of the stored rows, in bytes.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether [`clean`](Self::clean) may have rows left to delete.
+    pub(crate) fn has_rows(&self) -> bool {
+        self.stored_bytes() > 0 || self.found_rows.load(Ordering::Relaxed)
     }
 
     /// Accounts for a row written before the last restart.
@@ -91,7 +99,10 @@ impl ReplayHistory {
 
     /// Deletes expired rows, and the oldest rows while the store is full. Never returns.
     pub(crate) async fn clean(self: Arc<Self>) {
+        let all = Table::History.range(self.store.hash, 0, u64::MAX);
         loop {
+            let first = self.store.read(all.clone(), 1).await.unwrap_or_default();
+            self.found_rows.store(!first.is_empty(), Ordering::Relaxed);
             sleep(CLEANUP_INTERVAL).await;
             let cutoff = self.first_number_within(self.window);
             while self.remove_below(cutoff).await == PAGE_ROWS {}

@@ -53,8 +53,8 @@ pub struct Persistence {
 struct RouteData {
     /// Data recovered at startup that no route has opened yet.
     recovered: HashMap<RouteHash, RecoveredRoute>,
-    /// The spool of each route that has been opened. The entries of these maps outlive a route, so
-    /// a route that one reload removes and another adds again finds its storage.
+    /// The spool of each route that has been opened. An entry of these maps stays while it is used
+    /// or has messages, so a route that one reload removes and another adds again finds them.
     spools: HashMap<RouteHash, Arc<Spool>>,
     dead_letters: HashMap<RouteHash, Arc<DeadLetterQueue>>,
     histories: HashMap<RouteHash, Arc<ReplayHistory>>,
@@ -70,6 +70,12 @@ struct RecoveredRoute {
     route: String,
     spool: SpoolContents,
     dead_letters: DeadLetterIndex,
+}
+
+impl RecoveredRoute {
+    fn messages(&self) -> u64 {
+        self.spool.messages + self.dead_letters.rows.len() as u64
+    }
 }
 
 impl Persistence {
@@ -270,6 +276,28 @@ impl Persistence {
         Some(history)
     }
 
+    /// Forgets the empty storage of routes and queues that no longer exist.
+    pub(crate) fn release_unused(&self) {
+        fn is_shared<T>(value: &Arc<T>) -> bool {
+            Arc::strong_count(value) > 1
+        }
+        let routes = &mut *self.routes.lock();
+        let (spools, dead_letters) = (&mut routes.spools, &mut routes.dead_letters);
+        spools.retain(|_, spool| is_shared(spool) || spool.stored_bytes() > 0);
+        dead_letters.retain(|_, queue| is_shared(queue) || queue.size().0 > 0);
+        routes.histories.retain(|_, history| is_shared(history));
+        for (key, _) in routes.stores.extract_if(|_, store| !is_shared(store)) {
+            routes.quotas.remove(&key);
+            if routes
+                .recovered
+                .get(&key)
+                .is_some_and(|data| data.messages() == 0)
+            {
+                routes.recovered.remove(&key);
+            }
+        }
+    }
+
     /// Deletes the history rows of routes that no longer have a history. If there are tenant
     /// quotas, also counts the size of the other rows.
     ///
@@ -317,16 +345,13 @@ impl Persistence {
     /// Returns the name and the number of spooled messages and dead letters of each route that is
     /// in the store and has not been opened.
     pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {
-        let count = |recovered: &RecoveredRoute| {
-            recovered.spool.messages + recovered.dead_letters.rows.len() as u64
-        };
         let routes = self.routes.lock();
         let stored = routes
             .recovered
             .values()
-            .filter(|recovered| count(recovered) > 0);
+            .filter(|recovered| recovered.messages() > 0);
         stored
-            .map(|recovered| (recovered.route.clone(), count(recovered)))
+            .map(|recovered| (recovered.route.clone(), recovered.messages()))
             .collect()
     }
 

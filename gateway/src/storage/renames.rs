@@ -62,7 +62,7 @@ pub(crate) struct RouteRecords {
 #[derive(Debug, Default)]
 struct State {
     records: BTreeMap<String, RouteRecord>,
-    /// The successor of each route whose messages have all been moved since startup.
+    /// The successor of each route whose messages have all been moved, while that successor runs.
     moved: BTreeMap<String, String>,
     has_started: bool,
 }
@@ -205,8 +205,8 @@ impl RouteRecords {
                 successor: None,
             };
             records.insert(name.clone(), record);
-            state.moved.remove(name);
         }
+        (state.moved).retain(|old, new| !running.contains_key(old) && running.contains_key(new));
         moves
     }
 
@@ -225,6 +225,14 @@ impl RouteRecords {
             state.records.remove(old);
             state.moved.insert(old.to_owned(), new);
         }
+    }
+
+    /// Returns whether messages are being moved from or to `spool`.
+    pub(crate) fn is_moving(&self, spool: &str) -> bool {
+        let is_involved = |(old, record): (&String, &RouteRecord)| {
+            (record.successor.as_ref()).is_some_and(|new| old == spool || new == spool)
+        };
+        self.state.lock().records.iter().any(is_involved)
     }
 
     /// Returns the route to which the messages of `old` are being moved, or have all been moved.

@@ -67,6 +67,11 @@ impl RouteStorage {
         self.history.is_some()
     }
 
+    /// Returns whether the history may have rows that must still be deleted.
+    pub(crate) fn has_delivered_rows(&self) -> bool {
+        self.history.as_deref().is_some_and(ReplayHistory::has_rows)
+    }
+
     /// Returns whether the store refused the route's last write.
     pub(crate) fn is_full(&self) -> bool {
         self.store.last_write_failed()

@@ -11,6 +11,7 @@ use weida_bridge::metrics::RouteState;
 use weida_testkit::{TestCa, TestCert, free_address};
 
 use crate::gateway::{Gateway, write_private};
+pub(crate) use crate::leaks::renames_leak_nothing;
 use crate::peers::Peer;
 use crate::script::{Answer, Login, Script};
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{Counters, Envelope, SourceHandle, Topic};
 use weida_gateway::config::{self, ConfigInput};
-use weida_gateway::monitor::GatewayState;
+use weida_gateway::monitor::{Command, GatewayState, ReloadResult};
 use weida_gateway::process::{self, ExitReport};
 use weida_gateway::route::RouteHandle;
 use weida_mqtt::MQTT;
@@ -83,6 +83,7 @@ impl Gateway {
             broker.unwrap_or_default(),
         );
         write_private(folder.path(), "password", PASSWORD);
+        write_private(folder.path(), "gateway.toml", &text);
         let input = ConfigInput {
             file: folder.path().join("gateway.toml"),
             environment: Vec::new(),
@@ -109,6 +110,24 @@ impl Gateway {
             _task: task,
             folder,
         }
+    }
+
+    pub(crate) fn config(&self) -> String {
+        std::fs::read_to_string(self.folder.path().join("gateway.toml")).unwrap()
+    }
+
+    pub(crate) fn set_config(&self, text: &str) {
+        write_private(self.folder.path(), "gateway.toml", text);
+    }
+
+    /// Reloads the configuration. The other methods then refer to its first route.
+    pub(crate) async fn reload(&mut self) -> ReloadResult {
+        let (sender, result) = oneshot::channel();
+        self.state.commands().send(Command::Reload(sender)).unwrap();
+        let result = result.await.unwrap();
+        self.route = Arc::clone(&self.state.routes()[0]);
+        self.source = self.route.ends().source();
+        result
     }
 
     /// Passes messages to the route. The first letter of a payload is its topic.

@@ -8,6 +8,7 @@
 
 mod checks;
 mod gateway;
+mod leaks;
 mod peers;
 mod script;
 
@@ -78,6 +79,7 @@ contract! {
         zmq: "a PUSH socket sends to every peer that has accepted it",
         weida: crate::ONE_URL,
     }.
+    renames_leak_nothing: mqtt, amqp091, amqp10, nats, kafka, http, zmq, weida.
     dns_change: mqtt, amqp091, amqp10, nats, http; except {
         kafka: "the client library resolves names without `weida-net`",
         zmq: "`weida-zmq` resolves names without `weida-net`, whose records the test changes",

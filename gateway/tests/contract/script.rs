@@ -83,6 +83,10 @@ impl Script {
         self.state.lock().denied_logins
     }
 
+    pub(crate) fn forget_received(&self) {
+        self.state.lock().received.clear();
+    }
+
     /// Returns the payloads that got this answer, in the order of their arrival.
     pub(crate) fn received(&self, answer: Answer) -> Vec<String> {
         let state = self.state.lock();

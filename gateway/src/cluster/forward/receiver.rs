@@ -44,7 +44,7 @@ pub(super) async fn run(cx: &ForwardContext, route: &RouteShared, service: &str)
         cx.stop_sources
             .run_until_cancelled(route.wait_until_running())
     };
-    while started().await.is_some() {
+    while started().await == Some(true) {
         let Some(ends) = route.ends.load_full() else {
             return;
         };

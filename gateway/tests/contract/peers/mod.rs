@@ -58,6 +58,7 @@ fn listen<F: Future<Output = Option<()>> + Send + 'static>(
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((socket, _)) = listener.accept().await {
+                while connections.try_join_next().is_some() {}
                 let (closed, mut script) = (script.connection(), script.clone());
                 connections.spawn(closed.run_until_cancelled_owned(async move {
                     let stream = Box::pin(accept(socket, &mut script)).await?;
