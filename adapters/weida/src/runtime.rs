@@ -6,7 +6,8 @@ use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_bridge::ComponentContext;
 use weida_bridge::adapter::{ComponentError, DrainPhases};
-use weida_bridge::config::{IdentitySettings, TrustEntry};
+use weida_bridge::config::files::read_small;
+use weida_bridge::config::{IdentitySettings, MIB, TrustEntry};
 
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.
@@ -69,6 +70,10 @@ pub(crate) fn trust(settings: &IdentitySettings) -> Trust {
     let entries = settings.trust.iter();
     entries.fold(Trust::by_address(), |trust, entry| match entry {
         TrustEntry::Pin(key) => trust.and_pin(*key),
-        TrustEntry::Anchors(file) => trust.and_anchor_file(file),
+        TrustEntry::Anchors(file) => match read_small(file, MIB) {
+            Ok(pem) => trust.and_anchor(pem),
+            // The runtime reports the error when it reads the file.
+            Err(_) => trust.and_anchor_file(file),
+        },
     })
 }

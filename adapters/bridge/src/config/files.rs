@@ -1,5 +1,7 @@
 //! Reads the files that a configuration refers to, such as secrets and certificates.
 
+mod snapshot;
+
 use std::borrow::Borrow;
 use std::fs::{self, OpenOptions};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -9,6 +11,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+pub use self::snapshot::{FileSnapshot, is_in_snapshot, is_in_snapshot_scope};
 use super::{Diagnostics, Location, MIB};
 use crate::report;
 
@@ -39,12 +42,19 @@ pub fn open_regular(path: &Path) -> io::Result<fs::File> {
 ///
 /// Fails like [`open_regular`], and with [`io::ErrorKind::FileTooLarge`] if the file is longer.
 pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    if let Some(saved) = snapshot::get(path) {
+        return Ok(saved.bytes.clone());
+    }
     let file = open_regular(path)?;
     let mut bytes = Vec::with_capacity(file.metadata()?.len().min(max) as usize);
     file.take(max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > max {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
+    snapshot::insert(path, || snapshot::SavedFile {
+        bytes: bytes.clone(),
+        is_public: is_public(path),
+    });
     Ok(bytes)
 }
 
@@ -70,6 +80,9 @@ pub fn read(
 
 /// Returns whether every user of the machine has access to the file.
 pub(super) fn is_public(path: &Path) -> bool {
+    if let Some(saved) = snapshot::get(path) {
+        return saved.is_public;
+    }
     // Container engines mount secrets world-readable, but only inside the container.
     let is_mounted = path.starts_with("/run/secrets") || path.starts_with("/var/run/secrets");
     let forbidden = if is_mounted { 0o002 } else { 0o007 };
@@ -89,6 +102,8 @@ pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Dia
 /// permissions. It follows symbolic links, and does not read the files.
 pub fn revision(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> u64 {
     let mut hasher = DefaultHasher::new();
+    // A value that was built from a snapshot may be older than the files.
+    is_in_snapshot_scope().hash(&mut hasher);
     for path in paths {
         let file = fs::metadata(path).ok();
         let stamp = file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
