@@ -23,7 +23,6 @@ use crate::client::{
     ApiError, Broker, ConnectionEvent, JetStreamApi, LibraryConnection, RequestError, ServerNotice,
     code, parse_response,
 };
-use crate::config::URLS;
 use crate::metrics::BrokerMetrics;
 
 /// The time limit of one operation. After it, the next server is tried.
@@ -45,9 +44,6 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(3);
 /// The most servers that are tried before an operation fails.
 const MAX_ATTEMPTS: usize = 5;
 
-/// The most servers that are remembered.
-const MAX_SERVERS: usize = 64;
-
 /// The JetStream error code for too few servers that can take the stream's replicas.
 const NO_PEERS: u64 = 10005;
 
@@ -61,9 +57,10 @@ pub(crate) struct ClusterLog {
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
-    /// The configured and the discovered servers. The first is tried next.
-    servers: Vec<BrokerUrl>,
+    /// The number of attempts to connect, which selects the next server.
+    attempts: usize,
     connection: Option<LibraryConnection>,
 }
 
@@ -83,10 +80,7 @@ impl ClusterLog {
             subject: format!("$WEIDA.cluster.{name}.{leaf}"),
             spec: spec.clone(),
             metrics: Arc::new(metrics),
-            state: Mutex::new(State {
-                servers: broker.urls.clone(),
-                connection: None,
-            }),
+            state: Mutex::default(),
             broker,
         }
     }
@@ -100,7 +94,7 @@ impl ClusterLog {
         let mut state = self.state.lock().await;
         let mut connection = match state.connection.take() {
             Some(connection) => connection,
-            None => Box::pin(self.connect(&mut state.servers)).await?,
+            None => Box::pin(self.connect(&mut state.attempts)).await?,
         };
         let api = self.api(&connection);
         let result = drive(&mut connection, TIMEOUT, operation(api)).await?;
@@ -114,14 +108,11 @@ impl ClusterLog {
 
     /// Connects to the next server that accepts, so that one that is down does not hide the state
     /// of the others.
-    async fn dial(
-        &self,
-        servers: &mut [BrokerUrl],
-    ) -> Result<(BrokerUrl, LibraryConnection), LogError> {
-        let mut problem = String::new();
+    async fn dial(&self, attempts: &mut usize) -> Result<(BrokerUrl, LibraryConnection), LogError> {
+        let (servers, mut problem) = (self.broker.pool.urls(), String::new());
         for _ in 0..servers.len().min(MAX_ATTEMPTS) {
-            let url = servers[0].clone();
-            servers.rotate_left(1);
+            let url = servers[*attempts % servers.len()].clone();
+            *attempts += 1;
             let connected = timeout(TIMEOUT, self.broker.connect(&url, &self.metrics)).await;
             match connected.unwrap_or(Err(weida_net::Disconnect::TIMED_OUT)) {
                 Ok(connection) => return Ok((url, connection)),
@@ -131,17 +122,9 @@ impl ClusterLog {
         Err(LogError::Unavailable(problem))
     }
 
-    async fn connect(&self, servers: &mut Vec<BrokerUrl>) -> Result<LibraryConnection, LogError> {
-        let (url, mut connection) = self.dial(servers).await?;
+    async fn connect(&self, attempts: &mut usize) -> Result<LibraryConnection, LogError> {
+        let (url, mut connection) = self.dial(attempts).await?;
         let server = &connection.server_info;
-        if self.broker.nats.discover && url.websocket.is_none() {
-            let announced = server.cluster_urls.iter();
-            for url in announced.filter_map(|text| URLS.parse_authority(text, url.tls).ok()) {
-                if servers.len() < MAX_SERVERS && !servers.contains(&url) {
-                    servers.insert(0, url);
-                }
-            }
-        }
         if !server.is_at_least(2, 11) || server.max_payload < 2 * MAX_RECORD_BYTES {
             return Err(LogError::Incompatible(format!(
                 "a cluster needs nats-server 2.11 or later with a `max_payload` of at least \

@@ -116,6 +116,13 @@ impl ServerPool {
         });
     }
 
+    /// Returns the configured servers, followed by the discovered ones.
+    #[must_use]
+    pub fn urls(&self) -> Vec<BrokerUrl> {
+        let servers = &self.state.borrow().servers;
+        servers.iter().map(|server| server.url.clone()).collect()
+    }
+
     /// Sends the next attempts to `url`. A temporary redirect ends when an attempt fails.
     pub fn redirect(&self, url: BrokerUrl, is_permanent: bool) {
         let redirect = Some(Redirect { url, is_permanent });

@@ -23,7 +23,7 @@ pub(crate) struct Broker {
     pub(crate) nats: NatsOptions,
     /// The buckets that one route watches and another writes to.
     pub(crate) two_way_buckets: Vec<String>,
-    pub(super) pool: ServerPool,
+    pub(crate) pool: ServerPool,
     pub(super) login: Login,
     pub(super) tls: Option<ClientTlsConfig>,
     pub(super) connect_timeout: Duration,
