@@ -23,6 +23,7 @@ mod demand;
 mod drain;
 mod erased;
 pub mod import;
+pub mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 mod peers;
