@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use futures_util::task::AtomicWaker;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 use weida_bridge::SessionKey;
 
@@ -80,8 +80,11 @@ pub(crate) struct Session {
     subscriptions: Mutex<Subscriptions>,
     shares: Memberships,
     /// Unfinished replays of retained messages, kept here while the client is offline.
-    replays: Mutex<RetainedReplays>,
-    inbound_qos2: Mutex<InboundQos2>,
+    replays: Mutex<Option<Box<RetainedReplays>>>,
+    /// Allocated on first use, because most clients never publish at QoS 2.
+    inbound_qos2: Mutex<Option<Box<InboundQos2>>>,
+    /// The budget that `inbound_qos2` is charged to.
+    budget: Arc<MemoryBudget>,
     /// The most recent connection, which may have closed.
     last_connection: Mutex<LastConnection>,
     /// Wakes the connection's driver.
@@ -112,7 +115,7 @@ impl Session {
         router: Weak<Router>,
         deadlines: Arc<Deadlines>,
         persister: Persister,
-        qos2_reservation: Reservation,
+        budget: Arc<MemoryBudget>,
     ) -> Self {
         // Start at a random value so that an operator cannot delete the wrong session with a number
         // from before a restart.
@@ -128,7 +131,8 @@ impl Session {
             subscriptions: Mutex::default(),
             shares: Memberships::default(),
             replays: Mutex::default(),
-            inbound_qos2: Mutex::new(InboundQos2::new(persister.clone(), qos2_reservation)),
+            inbound_qos2: Mutex::default(),
+            budget,
             persister,
             last_connection: Mutex::default(),
             waker: AtomicWaker::new(),
@@ -151,7 +155,7 @@ impl Session {
             Weak::new(),
             Arc::default(),
             Persister::default(),
-            MemoryBudget::new(1 << 30).reservation(),
+            MemoryBudget::new(1 << 30),
         ))
     }
 
@@ -220,8 +224,16 @@ impl Session {
     }
 
     /// Locks the inbound QoS 2 state. Never hold the guard across an await.
-    pub(crate) fn inbound_qos2(&self) -> MutexGuard<'_, InboundQos2> {
-        self.inbound_qos2.lock()
+    pub(crate) fn inbound_qos2(&self) -> MappedMutexGuard<'_, InboundQos2> {
+        let new = || {
+            Box::new(InboundQos2::new(
+                self.persister.clone(),
+                self.budget.reservation(),
+            ))
+        };
+        MutexGuard::map(self.inbound_qos2.lock(), |state| {
+            &mut **state.get_or_insert_with(new)
+        })
     }
 
     /// Returns the session's shared subscriptions.
@@ -229,10 +241,15 @@ impl Session {
         &self.shares
     }
 
-    /// Locks the unfinished replays of retained messages, which are kept here while the client is
-    /// offline.
-    pub(crate) fn replays(&self) -> MutexGuard<'_, RetainedReplays> {
-        self.replays.lock()
+    /// Keeps the unfinished replays of retained messages while the client is offline.
+    pub(crate) fn keep_replays(&self, replays: RetainedReplays) {
+        *self.replays.lock() = (!replays.is_empty()).then(|| Box::new(replays));
+    }
+
+    /// Removes the replays that the last connection left unfinished.
+    pub(crate) fn take_replays(&self) -> RetainedReplays {
+        let replays = self.replays.lock().take();
+        replays.map(|replays| *replays).unwrap_or_default()
     }
 
     /// Queues a copy and wakes the driver if needed. The token commits when the copy is persisted.
@@ -356,9 +373,10 @@ impl Session {
             self.persister.delete_subscription(filter);
         }
         // Replays hold a reference to the session.
-        let replays = std::mem::take(&mut *self.replays());
-        drop(replays);
-        self.inbound_qos2().end();
+        drop(self.take_replays());
+        if let Some(inbound_qos2) = &mut *self.inbound_qos2.lock() {
+            inbound_qos2.end();
+        }
         let closed = self.outbound().close();
         return_to_groups(closed.into_reassigned());
         if self.has_stored_will.swap(false, Ordering::Relaxed) {

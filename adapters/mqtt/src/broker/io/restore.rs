@@ -216,7 +216,9 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         });
         let window = self.protocol_limits.max_inflight_out.into();
         session.outbound().restore(stored.copies, row.sent, window);
-        session.inbound_qos2().restore(&stored.received);
+        if !stored.received.is_empty() {
+            session.inbound_qos2().restore(&stored.received);
+        }
         let owner = ConnectionHandle::new(Arc::new(session), &info);
         #[cfg(feature = "cluster")]
         owner.silent_at.get_or_init(|| self.router.clock());

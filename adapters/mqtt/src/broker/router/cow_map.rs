@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use smart_default::SmartDefault;
 
+type Bucket<K, V> = Arc<Vec<(K, V)>>;
+
 /// A hash map that is cheap to clone and then modify.
 #[derive(Debug, Clone, SmartDefault)]
 pub(crate) struct CowMap<K, V> {
-    buckets: Vec<Arc<Vec<(K, V)>>>,
+    buckets: Box<[Bucket<K, V>]>,
     entries: usize,
 }
 
@@ -62,6 +64,8 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
         if let Some((_, old)) = bucket.iter_mut().find(|(k, _)| *k == key) {
             return Some(std::mem::replace(old, value));
         }
+        // Most maps hold one entry, and the next clone drops spare capacity anyway.
+        bucket.reserve_exact(1);
         bucket.push((key, value));
         self.entries += 1;
         None
@@ -78,7 +82,7 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
         let (_, value) = Arc::make_mut(bucket).swap_remove(found);
         self.entries -= 1;
         if self.entries == 0 {
-            self.buckets = Vec::new();
+            self.buckets = Box::default();
         }
         Some(value)
     }

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use serde::{Deserialize, Serialize};
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use weida_bridge::SessionRef;
 use weida_bridge::access::auth::Identity;
 use weida_bridge::adapter::clients::Activity;
@@ -26,7 +26,7 @@ pub(crate) struct ConnectionHandle {
     access: ArcSwap<Permissions>,
     close_reason: OnceLock<DisconnectRequest>,
     is_draining: AtomicBool,
-    released: CancellationToken,
+    released: SetOnce<()>,
     /// Updated by the driver and shown in the admin API.
     pub(crate) activity: Activity,
     pub(crate) in_flight: AtomicUsize,
@@ -81,7 +81,7 @@ impl ConnectionHandle {
             access: ArcSwap::new(Arc::clone(&info.access)),
             close_reason: OnceLock::new(),
             is_draining: AtomicBool::new(false),
-            released: CancellationToken::new(),
+            released: SetOnce::new(),
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             ended_itself: AtomicBool::new(false),
@@ -185,8 +185,12 @@ impl ConnectionHandle {
         self.close_reason.get().copied()
     }
 
-    /// Returns a token that is cancelled once the connection has released the session.
-    pub(crate) fn released(&self) -> &CancellationToken {
-        &self.released
+    pub(super) fn mark_released(&self) {
+        let _: Result<(), _> = self.released.set(());
+    }
+
+    /// Waits until the connection has released the session.
+    pub(super) async fn released(&self) {
+        self.released.wait().await;
     }
 }

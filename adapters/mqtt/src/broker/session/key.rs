@@ -9,35 +9,44 @@ use weida_bridge::Principal;
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Identifies a session. `principal` is `None` if client IDs are unique across principals.
+///
+/// The table, the session and its guard share one allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TableKey {
+pub(crate) struct TableKey(Arc<KeyFields>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct KeyFields {
     /// Cached hash of the other fields, because each connection looks its key up several times.
     hash: u64,
     group: Arc<str>,
     principal: Option<Principal>,
-    pub(crate) client_id: Arc<str>,
+    client_id: Arc<str>,
 }
 
 impl TableKey {
     pub(crate) fn new(group: Arc<str>, principal: Option<Principal>, client_id: Arc<str>) -> Self {
-        Self {
+        Self(Arc::new(KeyFields {
             hash: HASHER.hash_one((&group, &principal, &client_id)),
             group,
             principal,
             client_id,
-        }
+        }))
+    }
+
+    pub(super) fn client_id(&self) -> &str {
+        &self.0.client_id
     }
 
     /// Returns the key's shard among `count` shards.
     pub(super) fn shard(&self, count: usize) -> usize {
         // Use the middle bits, because `HashMap` uses the low bits and the top seven.
-        (self.hash >> 32) as usize % count
+        (self.0.hash >> 32) as usize % count
     }
 }
 
 impl Hash for TableKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(self.hash);
+        state.write_u64(self.0.hash);
     }
 }
 

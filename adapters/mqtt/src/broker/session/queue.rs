@@ -5,6 +5,7 @@
 //! until they are acknowledged. Control packets bypass the queue.
 
 mod backlog;
+mod lazy_deque;
 mod lifecycle;
 mod overflow;
 mod pacing;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
+use self::lazy_deque::LazyDeque;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::budget::QueueReservation;
 use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
@@ -94,7 +96,7 @@ pub(crate) struct OutboundQueue {
     limits: QueueLimits,
     metrics: Arc<ListenerMetrics>,
     persister: Persister,
-    qos0: VecDeque<MessageCopy>,
+    qos0: LazyDeque<MessageCopy>,
     qos0_bytes: usize,
     unsent: Backlog,
     /// Whether a read from the store is in progress.
@@ -103,7 +105,7 @@ pub(crate) struct OutboundQueue {
     next_expiry: Option<Instant>,
     next_seq: u64,
     /// Copies that were in flight when the last connection closed, in send order.
-    unfinished: VecDeque<InFlightCopy>,
+    unfinished: LazyDeque<InFlightCopy>,
     /// Number of QoS 1 and 2 copies that are queued or in flight.
     unacked: usize,
     unacked_bytes: usize,
@@ -111,7 +113,7 @@ pub(crate) struct OutboundQueue {
     reported: (usize, usize),
     /// Copies whose publishers wait for space, bounded by the message limit. They are already
     /// persisted, because a QoS 2 publisher does not resend a message whose identifier is stored.
-    blocked: VecDeque<(MessageCopy, BlockedCopy)>,
+    blocked: LazyDeque<(MessageCopy, BlockedCopy)>,
     /// The queue's part of the memory budget.
     reservation: QueueReservation,
     /// The tenant's quota that `unacked_bytes` counts against, if the queue is in the store.
@@ -157,17 +159,17 @@ impl OutboundQueue {
             reservation,
             metrics,
             persister,
-            qos0: VecDeque::new(),
+            qos0: LazyDeque::default(),
             qos0_bytes: 0,
             unsent: Backlog::new(limits.cache),
             is_loading: false,
             next_expiry: None,
             next_seq: 0,
-            unfinished: VecDeque::new(),
+            unfinished: LazyDeque::default(),
             unacked: 0,
             unacked_bytes: 0,
             reported: (0, 0),
-            blocked: VecDeque::new(),
+            blocked: LazyDeque::default(),
             store_quota: None,
             receiver: None,
             was_woken: false,
@@ -477,11 +479,19 @@ impl OutboundQueue {
             self.reservation.release(&copy.message);
             into.push_back(copy);
         }
-        if self.qos0.is_empty() && self.qos0.capacity() > MAX_IDLE_COPIES {
-            self.qos0 = VecDeque::new();
+        if self.qos0.capacity() > MAX_IDLE_COPIES {
+            self.qos0.free_if_empty();
         }
         self.check_caught_up();
         !self.is_loading && self.unsent.range_to_load().is_some()
+    }
+
+    /// Frees the parts of the queue that are empty.
+    pub(crate) fn shrink(&mut self) {
+        self.qos0.free_if_empty();
+        self.unsent.shrink();
+        self.unfinished.free_if_empty();
+        self.blocked.free_if_empty();
     }
 
     /// Sets the limits of the connected client.

@@ -1,7 +1,5 @@
 //! The topic filters of one session, needed to unsubscribe them when it ends.
 
-use std::collections::HashSet;
-
 use crate::codec::TopicFilter;
 
 /// A topic filter as bytes.
@@ -10,12 +8,18 @@ type SubscriptionKey = Box<[u8]>;
 /// Filters of one session.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    filters: HashSet<SubscriptionKey>,
+    /// Sorted. Most sessions have one filter, for which a hash set needs five times the memory.
+    filters: Vec<SubscriptionKey>,
 }
 
 impl Subscriptions {
+    fn search(&self, filter: &TopicFilter) -> Result<usize, usize> {
+        self.filters
+            .binary_search_by(|key| (**key).cmp(filter.as_bytes()))
+    }
+
     pub(crate) fn contains(&self, filter: &TopicFilter) -> bool {
-        self.filters.contains(filter.as_bytes())
+        self.search(filter).is_ok()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -31,14 +35,21 @@ impl Subscriptions {
     }
 
     pub(crate) fn insert(&mut self, filter: &TopicFilter) {
-        self.filters.insert(filter.as_bytes().into());
+        if self.filters.is_empty() {
+            self.filters.reserve_exact(1);
+        }
+        if let Err(index) = self.search(filter) {
+            self.filters.insert(index, filter.as_bytes().into());
+        }
     }
 
     pub(crate) fn remove(&mut self, filter: &TopicFilter) -> bool {
-        self.filters.remove(filter.as_bytes())
+        self.search(filter)
+            .map(|index| self.filters.remove(index))
+            .is_ok()
     }
 
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = SubscriptionKey> {
-        self.filters.drain()
+        self.filters.drain(..)
     }
 }

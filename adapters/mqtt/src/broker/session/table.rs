@@ -55,18 +55,19 @@ pub(super) type Entries = HashMap<TableKey, SessionEntry, BuildIdentityHasher>;
 pub(super) struct SessionEntry {
     pub(super) session: Arc<Session>,
     pub(super) state: SessionState,
-    pub(super) takeovers: VecDeque<Instant>,
+    pub(super) takeovers: Box<[Instant]>,
     pub(super) slot: SessionSlot,
 }
 
 #[derive(Debug)]
 pub(super) enum SessionState {
     Online(Arc<ConnectionHandle>),
-    Offline(OfflineDeadlines),
+    /// Boxed, because the table reserves space for up to twice as many entries as it holds.
+    Offline(Box<OfflineDeadlines>),
 }
 
 impl SessionState {
-    pub(super) fn into_offline(self) -> Option<OfflineDeadlines> {
+    pub(super) fn into_offline(self) -> Option<Box<OfflineDeadlines>> {
         match self {
             Self::Online(_) => None,
             Self::Offline(offline) => Some(offline),
@@ -193,7 +194,7 @@ impl SessionTable {
             let ended = self.remove_session(&mut shard, key);
             drop(shard);
             if let Some(ended) = ended {
-                debug!(claimed_id = ?key.client_id, "session expired");
+                debug!(claimed_id = ?key.client_id(), "session expired");
                 ended.finish();
             }
             return;
@@ -245,8 +246,8 @@ impl SessionTable {
         }
         let entry = SessionEntry {
             session,
-            state: SessionState::Offline(offline),
-            takeovers: VecDeque::new(),
+            state: SessionState::Offline(Box::new(offline)),
+            takeovers: Box::default(),
             slot,
         };
         shard.insert(key, entry);
@@ -328,7 +329,7 @@ impl SessionTable {
             will.publish();
         }
         drop(batch);
-        client_handle.released().cancel();
+        client_handle.mark_released();
     }
 
     /// Marks the session as offline and schedules its deadlines.
@@ -357,7 +358,7 @@ impl SessionTable {
         }
         drop(outbound);
         if let Some(entry) = shard.get_mut(key) {
-            entry.state = SessionState::Offline(offline);
+            entry.state = SessionState::Offline(Box::new(offline));
             if let Some(at) = next {
                 self.deadlines.set(at, session.number(), key.clone());
             }
@@ -395,7 +396,7 @@ impl SessionTable {
             .map_or(NEVER_EXPIRES, secs_until);
         self.set_offline(key, client_handle, previous_deadlines, expiry_secs);
         drop(batch);
-        client_handle.released().cancel();
+        client_handle.mark_released();
     }
 
     /// Closes all connections.

@@ -3,7 +3,6 @@
 //! The client is fully authenticated and authorized first, so a refused client never disturbs the
 //! existing connection. The shard lock serializes requests for one key, and the last one wins.
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -97,7 +96,7 @@ pub(crate) struct SessionGuard {
 enum GuardState {
     Confirmed,
     /// CONNACK has not been sent yet. Holds the deadlines of a resumed session, for a rollback.
-    Unconfirmed(Option<OfflineDeadlines>),
+    Unconfirmed(Option<Box<OfflineDeadlines>>),
 }
 
 impl SessionGuard {
@@ -146,7 +145,7 @@ impl Drop for SessionGuard {
                 sessions.release(key, client_handle, DisconnectPolicy::default())
             }
             GuardState::Unconfirmed(Some(previous_deadlines)) => {
-                sessions.roll_back(key, client_handle, previous_deadlines)
+                sessions.roll_back(key, client_handle, *previous_deadlines)
             }
         }
     }
@@ -157,7 +156,7 @@ enum Attempt {
     Acquired {
         client_handle: Arc<ConnectionHandle>,
         /// The deadlines of a resumed session.
-        previous_deadlines: Option<OfflineDeadlines>,
+        previous_deadlines: Option<Box<OfflineDeadlines>>,
         /// Commits when the rows of the replaced session are deleted.
         deleted: JournalToken,
     },
@@ -176,7 +175,7 @@ impl SessionTable {
         request: &SessionRequest,
     ) -> Result<SessionGuard, AcquireError> {
         let deadline = Instant::now() + self.takeover_timeout;
-        let mut takeovers = VecDeque::new();
+        let mut takeovers = Vec::new();
         let mut took_over = false;
         loop {
             let existing = match self.attempt(request, &mut takeovers)? {
@@ -204,13 +203,12 @@ impl SessionTable {
                 sleep(FREQUENT_TAKEOVER_DELAY).await;
             }
             existing.close(DisconnectRequest::TakenOver);
-            let released = existing.released().cancelled();
-            timeout_at(deadline, released)
+            timeout_at(deadline, existing.released())
                 .await
                 .map_err(|_| AcquireError::Busy)?;
             if existing.ended_itself.load(Ordering::Relaxed) {
                 // The client had closed the old connection, so this is an ordinary reconnect.
-                takeovers.pop_back();
+                takeovers.pop();
                 continue;
             }
             info!(
@@ -227,7 +225,7 @@ impl SessionTable {
     fn attempt(
         &self,
         request: &SessionRequest,
-        takeovers: &mut VecDeque<Instant>,
+        takeovers: &mut Vec<Instant>,
     ) -> Result<Attempt, AcquireError> {
         let key = &request.table_key;
         let now = Instant::now();
@@ -262,7 +260,7 @@ impl SessionTable {
                     let previous_deadlines =
                         std::mem::replace(&mut entry.state, state).into_offline();
                     if !takeovers.is_empty() {
-                        entry.takeovers = std::mem::take(takeovers);
+                        entry.takeovers = std::mem::take(takeovers).into();
                     }
                     return Ok(Attempt::Acquired {
                         client_handle,
@@ -286,7 +284,7 @@ impl SessionTable {
         let entry = SessionEntry {
             session: Arc::clone(client_handle.session()),
             state: SessionState::Online(Arc::clone(&client_handle)),
-            takeovers: std::mem::take(takeovers),
+            takeovers: std::mem::take(takeovers).into(),
             slot,
         };
         shard.insert(key.clone(), entry);
@@ -342,12 +340,12 @@ impl SessionTable {
             Weak::clone(&settings.router),
             Arc::clone(&self.deadlines),
             persister,
-            settings.budget.reservation(),
+            Arc::clone(&settings.budget),
         )
     }
 
     /// Returns the recent takeovers including `now`. At most one more than the limit are kept.
-    fn record_takeover(&self, past: &VecDeque<Instant>, now: Instant) -> VecDeque<Instant> {
+    fn record_takeover(&self, past: &[Instant], now: Instant) -> Vec<Instant> {
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < TAKEOVER_WINDOW;
         let excess = past.len().saturating_sub(self.takeovers_per_minute);
         let kept = past.iter().copied().skip(excess).filter(is_recent);

@@ -35,7 +35,7 @@ impl OutgoingMessages {
             in_flight: VecDeque::new(),
             resend,
             copies: VecDeque::new(),
-            replays: std::mem::take(&mut *session.replays()),
+            replays: session.take_replays(),
             loading: None,
             finished: Vec::new(),
         }
@@ -89,7 +89,7 @@ impl Drop for OutgoingMessages {
         let mut unfinished = std::mem::take(&mut self.in_flight);
         unfinished.append(&mut self.resend);
         let unsent = std::mem::take(&mut self.copies);
-        *self.session.replays() = std::mem::take(&mut self.replays);
+        self.session.keep_replays(std::mem::take(&mut self.replays));
         let session = Arc::clone(&self.session);
         let _transaction = session.journal().atomic_batch();
         self.settle();

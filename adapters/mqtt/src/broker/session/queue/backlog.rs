@@ -4,12 +4,12 @@
 //! client <- | front: in memory | stored: metadata only | back: in memory | <- publishers
 //! ```
 
-use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use tokio::time::Instant;
 
 use super::MessageCopy;
+use super::lazy_deque::LazyDeque;
 use crate::broker::router::ContentLocation;
 
 /// Maximum size of one read from the store, unless a single copy is larger.
@@ -65,24 +65,31 @@ impl BacklogEntry {
 pub(super) struct Backlog {
     /// Number of copies kept in memory at each end.
     cache: usize,
-    front: VecDeque<MessageCopy>,
-    stored: VecDeque<StoredCopy>,
-    back: VecDeque<MessageCopy>,
+    front: LazyDeque<MessageCopy>,
+    stored: LazyDeque<StoredCopy>,
+    back: LazyDeque<MessageCopy>,
 }
 
 impl Backlog {
-    pub(super) const fn new(cache: usize) -> Self {
+    pub(super) fn new(cache: usize) -> Self {
         Self {
             cache,
-            front: VecDeque::new(),
-            stored: VecDeque::new(),
-            back: VecDeque::new(),
+            front: LazyDeque::default(),
+            stored: LazyDeque::default(),
+            back: LazyDeque::default(),
         }
     }
 
     /// Returns the backlog and leaves an empty one.
     pub(super) fn take(&mut self) -> Self {
         std::mem::replace(self, Self::new(self.cache))
+    }
+
+    /// Frees the parts that are empty.
+    pub(super) fn shrink(&mut self) {
+        self.front.free_if_empty();
+        self.stored.free_if_empty();
+        self.back.free_if_empty();
     }
 
     pub(super) fn push_back(&mut self, entry: BacklogEntry) {
@@ -130,20 +137,20 @@ impl Backlog {
     }
 
     /// Returns all entries in order.
-    pub(super) fn into_entries(self) -> impl Iterator<Item = BacklogEntry> {
-        let front = self.front.into_iter().map(BacklogEntry::InMemory);
-        let stored = self.stored.into_iter().map(BacklogEntry::Stored);
+    pub(super) fn into_entries(mut self) -> impl Iterator<Item = BacklogEntry> {
+        let front = self.front.take().into_iter().map(BacklogEntry::InMemory);
+        let stored = self.stored.take().into_iter().map(BacklogEntry::Stored);
         front
             .chain(stored)
-            .chain(self.back.into_iter().map(BacklogEntry::InMemory))
+            .chain(self.back.take().into_iter().map(BacklogEntry::InMemory))
     }
 
     pub(super) fn in_memory(&self) -> impl Iterator<Item = &MessageCopy> {
-        self.front.iter().chain(&self.back)
+        self.front.iter().chain(&*self.back)
     }
 
     pub(super) fn in_memory_mut(&mut self) -> impl Iterator<Item = &mut MessageCopy> {
-        self.front.iter_mut().chain(&mut self.back)
+        self.front.iter_mut().chain(&mut *self.back)
     }
 
     /// Spills and returns the oldest copy of `back`, if `back` has more than `keep` copies and

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::lazy_deque::LazyDeque;
 use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
 use crate::broker::router::ShareGroup;
 use crate::codec::QoS;
@@ -99,7 +100,7 @@ impl OutboundQueue {
         &mut self,
         owner: impl Fn(&MessageCopy) -> Option<Arc<ShareGroup>>,
     ) -> Vec<MessageCopy> {
-        for in_flight in &mut self.unfinished {
+        for in_flight in &mut *self.unfinished {
             in_flight.copy.share = owner(&in_flight.copy);
         }
         for copy in self.unsent.in_memory_mut() {
@@ -154,7 +155,7 @@ impl OutboundQueue {
         }
         if !self.limits.qos0_offline {
             self.metrics.qos0_offline.add(self.qos0.len() as u64);
-            for copy in std::mem::take(&mut self.qos0) {
+            for copy in self.qos0.take() {
                 self.reservation.release(&copy.message);
             }
             self.qos0_bytes = 0;
@@ -207,7 +208,7 @@ impl OutboundQueue {
             self.client = ClientState::Online;
             self.metrics.sessions_offline.sub(1);
         }
-        std::mem::take(&mut self.unfinished)
+        self.unfinished.take()
     }
 
     /// Returns whether the session has ended or is about to.
@@ -235,9 +236,9 @@ impl OutboundQueue {
         let mut closed = ClosedQueue {
             reassigned: Vec::new(),
             lost: Vec::new(),
-            blocked: std::mem::take(&mut self.blocked),
+            blocked: self.blocked.take(),
         };
-        for in_flight in std::mem::take(&mut self.unfinished) {
+        for in_flight in self.unfinished.take() {
             let shared = in_flight.copy.share.as_ref();
             let may_reassign = in_flight.copy.qos == QoS::AtLeastOnce;
             if let Some(group) = shared.filter(|_| !may_reassign) {
@@ -264,7 +265,7 @@ impl OutboundQueue {
         for (copy, _) in &closed.blocked {
             self.persister.delete_copy(copy, false);
         }
-        self.qos0.clear();
+        self.qos0 = LazyDeque::default();
         closed
     }
 }

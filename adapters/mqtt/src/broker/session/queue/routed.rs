@@ -118,7 +118,7 @@ impl OutboundQueue {
             || self.unacked_bytes / 2 > self.limits.bytes
             || self.qos0_bytes / 2 > self.limits.write_buffer_bytes;
         self.stalled = true;
-        let queued = self.unsent.in_memory_mut().chain(&mut self.qos0);
+        let queued = self.unsent.in_memory_mut().chain(&mut *self.qos0);
         let sent = self.unfinished.iter_mut().map(|entry| &mut entry.copy);
         queued.chain(sent).for_each(MessageCopy::mark_overdue);
     }
