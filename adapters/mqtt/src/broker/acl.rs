@@ -7,6 +7,10 @@ mod response_topics;
 pub(crate) use response_topics::ResponseTopics;
 pub(crate) use weida_bridge::access::acl::AccessDenied;
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use weida_bridge::access::acl::{self, AclClient, Coverage, Pattern, PublishRate};
 use weida_bridge::access::auth::Identity;
 use weida_bridge::{Envelope, Route};
@@ -18,10 +22,33 @@ use crate::config::ParsedAclRule;
 /// subscribed to.
 const SERVER_PREFIXES: [&[u8]; 2] = [b"$SYS/gateway/", b"$share/"];
 
+/// The most rule sets that a listener keeps for its next clients to share.
+const MAX_RECENT_RULES: usize = 8;
+
+type Rules = Arc<acl::Permissions<TopicFilter>>;
+
+/// The rules that a listener has resolved last. Clients with equal rules share one copy.
+#[derive(Debug, Default)]
+pub(crate) struct RecentRules(Mutex<VecDeque<Rules>>);
+
+impl RecentRules {
+    fn share(&self, rules: acl::Permissions<TopicFilter>) -> Rules {
+        let mut recent = self.0.lock();
+        if let Some(equal) = recent.iter().find(|recent| ***recent == rules) {
+            return Arc::clone(equal);
+        }
+        let rules = Arc::new(rules);
+        recent.truncate(MAX_RECENT_RULES - 1);
+        recent.push_front(Arc::clone(&rules));
+        rules
+    }
+}
+
 /// The permissions of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Permissions {
-    rules: acl::Permissions<TopicFilter>,
+    rules: Rules,
+    client_id: Arc<str>,
     /// The client's private response topics, if the listener offers them.
     response_topics: Option<ResponseTopics>,
 }
@@ -49,22 +76,18 @@ impl Permissions {
         listener: &str,
         tenant: Option<&str>,
         identity: &Identity,
-        client_id: &str,
+        client_id: &Arc<str>,
+        recent: &RecentRules,
     ) -> Result<Self, AccessDenied> {
         let client = AclClient {
             listener,
             tenant,
             identity,
-            client_id: Some(client_id),
+            client_id: Some(&**client_id),
         };
-        let mut rules = acl::Permissions::resolve(rules, &client)?;
-        let publish = &mut rules.publish.allow;
-        if publish.iter().any(|filter| filter.as_bytes() == b"#") {
-            publish.reserve_exact(1);
-            publish.extend(bridge_state_topic(client_id));
-        }
         Ok(Self {
-            rules,
+            rules: recent.share(acl::Permissions::resolve(rules, &client)?),
+            client_id: Arc::clone(client_id),
             response_topics: None,
         })
     }
@@ -105,7 +128,20 @@ impl Permissions {
     }
 
     pub(crate) fn may_publish(&self, topic: &TopicName) -> bool {
-        !self.is_server_topic(topic) && self.rules.publish.allows(topic)
+        !self.is_server_topic(topic)
+            && (self.rules.publish.allows(topic) || self.is_bridge_state(topic))
+    }
+
+    /// Returns whether a Mosquitto bridge with this client ID reports on `topic` that it is
+    /// connected, and may do so. A client that may publish to `#` may also use that topic.
+    fn is_bridge_state(&self, topic: &TopicName) -> bool {
+        let (publish, rest) = (
+            &self.rules.publish,
+            topic.as_str().strip_prefix("$SYS/broker/connection/"),
+        );
+        rest.and_then(|rest| rest.strip_suffix("/state")) == Some(&*self.client_id)
+            && publish.allow.iter().any(|filter| filter.as_bytes() == b"#")
+            && !publish.denies(topic)
     }
 
     /// Returns whether the name that `route` gives a message is not denied either.
@@ -115,7 +151,8 @@ impl Permissions {
 
     pub(crate) fn may_set_will(&self, topic: &TopicName, retain: bool) -> bool {
         !self.is_server_topic(topic)
-            && self.rules.may_set_will(topic)
+            && (self.rules.may_set_will(topic)
+                || (!self.rules.has_will_patterns() && self.is_bridge_state(topic)))
             && (!retain || self.may_retain(topic))
     }
 
@@ -175,13 +212,6 @@ impl Permissions {
     }
 }
 
-/// Returns the topic on which a Mosquitto bridge with this client ID reports whether it is
-/// connected. A client that may publish to `#` may also use it.
-fn bridge_state_topic(client_id: &str) -> Option<TopicFilter> {
-    let topic = TopicFilter::parse(&format!("$SYS/broker/connection/{client_id}/state"));
-    topic.ok().filter(|topic| !topic.has_wildcard())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,7 +228,8 @@ mod tests {
             deny_subscribe: filters(deny),
             ..ParsedAclRule::default()
         };
-        Permissions::resolve(&[rule], "mqtt", None, &Identity::user(user), "c1").unwrap()
+        let (identity, recent) = (Identity::user(user), RecentRules::default());
+        Permissions::resolve(&[rule], "mqtt", None, &identity, &"c1".into(), &recent).unwrap()
     }
 
     fn topic(text: &str) -> TopicName {
@@ -223,6 +254,19 @@ mod tests {
         }
         assert!(!access.may_deliver(&topic("s/secret/x")));
         assert!(access.may_deliver(&topic("s/1/x")));
+    }
+
+    #[test]
+    fn full_access_includes_only_the_own_bridge_state() {
+        let (own, other) = (
+            "$SYS/broker/connection/c1/state",
+            "$SYS/broker/connection/c2/state",
+        );
+        let access = permissions("ann", "#", "no");
+        assert!(access.may_publish(&topic(own)) && access.may_set_will(&topic(own), true));
+        assert!(!access.may_publish(&topic(other)));
+        assert!(!permissions("ann", "#", "$SYS/#").may_publish(&topic(own)));
+        assert!(!permissions("ann", "s/#", "no").may_publish(&topic(own)));
     }
 
     #[test]

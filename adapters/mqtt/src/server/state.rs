@@ -17,6 +17,7 @@ use weida_net::{PreparedTls, ServerTls};
 use super::ListenerTask;
 use super::tenants::Tenants;
 #[cfg(feature = "cluster")]
+use crate::broker::acl::RecentRules;
 use crate::broker::cluster::{LocalShard, Mesh};
 use crate::broker::io::{
     self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
@@ -260,6 +261,7 @@ impl ServerState {
             let members = config.listeners.iter();
             let members = members.filter(|other| group_key(other) == group_key(listener));
             contexts.push(ServerContext {
+                recent_rules: RecentRules::default(),
                 protocol_limits: server_limits(listener, &config.limits),
                 queue,
                 name: Arc::clone(&listener.name),

@@ -84,7 +84,7 @@ impl<P: Pattern> Permissions<P> {
             return Err(AccessDenied::NoRule);
         }
         let granting = granting_rules(&matching, client)?;
-        // Allocate exactly, because every connection has its own lists.
+        // Allocate exactly, because a connection may have its own lists.
         let allowed = |list: fn(&ParsedAclRule<P>) -> [&[AclPattern<P>]; 2]| -> Box<[P]> {
             let patterns = granting.iter().flat_map(|rule| list(rule)).flatten();
             (patterns.flat_map(|pattern| pattern.allowed(client))).collect()
@@ -138,6 +138,12 @@ impl<P: Pattern> Permissions<P> {
     /// Returns whether an otherwise allowed message or will may be retained.
     pub fn may_retain(&self, name: P::Name<'_>) -> bool {
         (self.retain.as_ref()).is_none_or(|allow| matches_any(allow, name))
+    }
+
+    /// Returns whether a rule has `will`. Otherwise a will may go wherever the client may publish.
+    #[must_use]
+    pub const fn has_will_patterns(&self) -> bool {
+        self.will.is_some()
     }
 
     /// Returns whether the client's will may go to `name`.

@@ -15,7 +15,7 @@ use super::handler::PublishHandlerFactory;
 use super::listener_state::ListenerState;
 use super::tenant::TenantShare;
 use crate::broker::ListenerRole;
-use crate::broker::acl::{AccessDenied, Permissions, ResponseTopics};
+use crate::broker::acl::{AccessDenied, Permissions, RecentRules, ResponseTopics};
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
 use crate::broker::router::Router;
 use crate::broker::session::{
@@ -47,6 +47,7 @@ pub(crate) struct ServerContext<I> {
     pub(crate) role: ListenerRole,
     pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
+    pub(crate) recent_rules: RecentRules,
     /// The authentication methods of all listeners of the group.
     pub(crate) group_auth: Vec<AuthMethod>,
     pub(crate) tls: Option<ServerTls>,
@@ -93,7 +94,14 @@ impl<I> ServerContext<I> {
     pub(crate) fn permissions_of(&self, login: &ClientLogin) -> Result<Permissions, AccessDenied> {
         let (identity, client_id) = (&login.identity, &login.session_ref.client_id);
         let tenant = self.config.tenant();
-        let access = Permissions::resolve(&self.acl, &self.name, tenant, identity, client_id)?;
+        let access = Permissions::resolve(
+            &self.acl,
+            &self.name,
+            tenant,
+            identity,
+            client_id,
+            &self.recent_rules,
+        )?;
         let has_response_info = self.mqtt().response_information;
         Ok(access.with_response_topics(
             has_response_info.then(|| ResponseTopics::for_session(&self.session_key(login))),
