@@ -59,7 +59,7 @@ pub struct Decoder {
     /// Whether the client uses MQTT 3.1.
     legacy: bool,
     /// The flags and body of the PUBLISH that a client failed to decode.
-    failed_publish: Option<(u8, Bytes)>,
+    failed_publish: Option<Box<(u8, Bytes)>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +128,8 @@ impl Decoder {
     /// Continues after an error in a PUBLISH from a server, and returns that packet. Returns `None`
     /// if the error was elsewhere, or if the packet cannot be acknowledged.
     pub(crate) fn recover(&mut self) -> Option<MalformedPublish> {
-        let ((flags, body), version) = self.failed_publish.take().zip(self.reply_version)?;
+        let (failed, version) = self.failed_publish.take().zip(self.reply_version)?;
+        let (flags, body) = *failed;
         let malformed = MalformedPublish::read(flags, body, version)?;
         self.phase = Phase::Open(version);
         Some(malformed)
@@ -242,7 +243,7 @@ impl Decoder {
                 Ok(publish) => Packet::Publish(publish),
                 Err(violation) => {
                     if self.role == Role::Client {
-                        self.failed_publish = Some((flags, reader.into_frame()));
+                        self.failed_publish = Some(Box::new((flags, reader.into_frame())));
                     }
                     return Err(violation);
                 }

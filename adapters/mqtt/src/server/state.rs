@@ -262,7 +262,7 @@ impl ServerState {
             let members = members.filter(|other| group_key(other) == group_key(listener));
             contexts.push(ServerContext {
                 recent_rules: RecentRules::default(),
-                protocol_limits: server_limits(listener, &config.limits),
+                protocol_limits: Arc::new(server_limits(listener, &config.limits)),
                 queue,
                 name: Arc::clone(&listener.name),
                 group: Arc::clone(&group.name),

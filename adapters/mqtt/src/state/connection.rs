@@ -12,6 +12,7 @@
 
 mod established;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -55,7 +56,7 @@ const MAX_PUBACK_BATCH: usize = 256;
 /// ```
 #[derive(Debug)]
 pub struct Connection {
-    limits: ServerLimits,
+    limits: Arc<ServerLimits>,
     decoder: Decoder,
     phase: Phase,
     /// Set while the payload of an oversized message is being discarded.
@@ -186,7 +187,8 @@ pub enum SendError {
 impl Connection {
     /// Creates a connection that must receive CONNECT by `deadline`.
     #[must_use]
-    pub fn new(limits: ServerLimits, deadline: Instant) -> Self {
+    pub fn new(limits: impl Into<Arc<ServerLimits>>, deadline: Instant) -> Self {
+        let limits: Arc<ServerLimits> = limits.into();
         let decoder_limits = Limits {
             max_packet_bytes: limits.max_packet_bytes.get(),
             max_connect_bytes: limits.max_connect_bytes,
@@ -538,9 +540,17 @@ impl Connection {
         }
     }
 
+    /// Frees the memory that was reserved for messages in flight.
+    pub fn shrink_to_fit(&mut self) {
+        if let Phase::Connected(established) = &mut self.phase {
+            established.quota.shrink_to_fit();
+            established.window.shrink_to_fit();
+        }
+    }
+
     /// Returns the listener's limits.
     #[must_use]
-    pub const fn limits(&self) -> &ServerLimits {
+    pub fn limits(&self) -> &ServerLimits {
         &self.limits
     }
 

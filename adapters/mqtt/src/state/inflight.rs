@@ -144,6 +144,10 @@ impl OutboundWindow {
         self.open.len()
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.open.shrink_to_fit();
+    }
+
     fn finish(&mut self, packet_id: PacketId, expected: Awaiting) -> AckEffect {
         match self.open.entry(packet_id) {
             Entry::Occupied(entry) if *entry.get() == expected => {
@@ -193,6 +197,10 @@ impl InboundQuota {
     /// Frees the quota of an acknowledged message. Returns `false` if it was not in flight.
     pub fn release(&mut self, packet_id: PacketId) -> bool {
         self.open.remove(&packet_id).is_some()
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.open.shrink_to_fit();
     }
 
     /// Returns the number of unacknowledged messages.

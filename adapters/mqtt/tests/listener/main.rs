@@ -21,6 +21,7 @@ mod exchange;
 mod flow;
 mod isolation;
 mod malformed;
+mod memory;
 #[cfg(feature = "cluster")]
 mod mesh;
 mod model;

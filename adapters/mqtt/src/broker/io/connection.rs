@@ -10,6 +10,7 @@ mod backpressure;
 mod close_reason;
 mod counters;
 mod final_input;
+mod idle;
 mod memory;
 mod outgoing;
 mod pacing;
@@ -25,7 +26,7 @@ mod subscribe;
 mod unacked;
 
 use std::collections::VecDeque;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -48,8 +49,7 @@ use super::stream::Stream;
 use super::will;
 use super::write::WriteBuffer;
 use crate::broker::session::{
-    CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, ReceiverLimits, Reservation,
-    Session, WakeList,
+    CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, Reservation, Session, WakeList,
 };
 use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode};
 use crate::metrics::CloseCause;
@@ -58,6 +58,7 @@ use backpressure::BlockedAck;
 pub(crate) use close_reason::CloseReason;
 use counters::LocalCounters;
 use final_input::FinalInput;
+pub(crate) use idle::{ActiveConnection, ServedConnection};
 use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
@@ -90,6 +91,9 @@ const BATCH_PACKETS: usize = 256;
 const PASSES_PER_POLL: usize = 8;
 
 /// Driver of one client connection.
+///
+/// It is dropped while the connection is idle. `connection/idle.rs` must either keep a field, or
+/// check that it is empty.
 pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     server: Arc<ServerContext<I>>,
     stream: Stream,
@@ -129,6 +133,9 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// every new client.
     timer: Option<Pin<Box<Sleep>>>,
     now: Instant,
+    /// The number of passes with traffic since the last long pause, and the time of the last one.
+    recent_passes: u8,
+    traffic_at: Instant,
     /// Whether the read buffer may hold a complete packet.
     has_buffered_input: bool,
     /// Whether a write has failed.
@@ -169,87 +176,9 @@ pub(crate) struct ReleasedConnection<N> {
 }
 
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
-    pub(crate) fn new(
-        server: Arc<ServerContext<I>>,
-        stream: Stream,
-        read: ReadBuffer,
-        connection: Connection,
-        client_handle: Arc<ConnectionHandle>,
-        login_watch: LoginWatch,
-    ) -> Self {
-        let now = Instant::now();
-        let session = Arc::clone(client_handle.session());
-        let handler = server.handlers.open(&client_handle);
-        let has_buffered_input = !read.bytes.is_empty();
-        let outgoing = OutgoingMessages::new(&session);
-        if let Some(peer) = connection.peer() {
-            session.outbound().set_receiver(ReceiverLimits {
-                window: peer.send_window.into(),
-                version: peer.version,
-                max_packet_bytes: usize::try_from(peer.max_packet_bytes).unwrap_or(usize::MAX),
-            });
-        }
-        let is_anonymous = session.key().principal.is_anonymous();
-        let share = server.tenant.budget(is_anonymous).reservation();
-        let waiter = CommitWaiter::new(server.sessions.journal());
-        Self {
-            rate_limiter: RateLimiter::new(client_handle.access().rate(), now),
-            handler,
-            outgoing,
-            acks: UnackedPublishes::new(&session, &server.metrics),
-            #[cfg(feature = "cluster")]
-            heard_at: server.router.clock(),
-            server,
-            stream,
-            read,
-            write: WriteBuffer::default(),
-            connection,
-            client_handle,
-            login_watch,
-            session,
-            pending_duplicates: Vec::new(),
-            blocked_acks: VecDeque::new(),
-            deferred_acks: VecDeque::new(),
-            #[cfg(feature = "cluster")]
-            unregistered: Vec::new(),
-            counters: LocalCounters::default(),
-            wakes: WakeList::default(),
-            #[cfg(feature = "scram")]
-            reauth: None,
-            waiter,
-            timer: None,
-            now,
-            has_buffered_input,
-            write_failed: false,
-            final_input: None,
-            pacing: Pacing::default(),
-            is_input_drained: false,
-            withheld_since: None,
-            stalled_since: None,
-            progress: SubscriberProgress::default(),
-            should_yield: false,
-            share,
-            unfinished: None,
-            logged_causes: 0,
-            logged_filters: 0,
-            is_over_budget: false,
-            has_backlog: false,
-        }
-    }
-
     /// Queues CONNACK as the first packet.
     pub(crate) fn send_connack(&mut self, connack: &Packet) -> Result<(), CloseReason> {
         self.send_control(connack)
-    }
-
-    /// Serves the client until the connection ends.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe. [`release`](Self::release) can still return the messages in flight to the
-    /// session.
-    pub(crate) async fn serve(&mut self) -> CloseReason {
-        poll_fn(|cx| self.poll(cx)).await
     }
 
     /// Returns the messages in flight to the session, and publishes `will` if given.
@@ -347,6 +276,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 return Ok(());
             }
             let written = self.poll_output(cx);
+            if read || written {
+                self.record_traffic();
+            }
             self.charge_budget()?;
             self.check_timers()?;
             if self.client_handle.is_draining()
@@ -635,6 +567,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .map(|since| since + self.server.mqtt().write_stall.get());
         let deadlines = [
             stall,
+            self.busy_until(),
             self.final_input.as_deref().map(FinalInput::deadline),
             self.progress_deadline(),
             self.unfinished

@@ -34,7 +34,7 @@ use crate::state::{ServerLimits, ZeroKeepAlive};
 pub(crate) struct ServerContext<I> {
     pub(crate) config: Listener,
     pub(crate) limits: Limits,
-    pub(crate) protocol_limits: ServerLimits,
+    pub(crate) protocol_limits: Arc<ServerLimits>,
     pub(crate) queue: QueueLimits,
     pub(crate) name: Arc<str>,
     pub(crate) group: Arc<str>,

@@ -124,6 +124,9 @@ pub(crate) trait PublishHandler: Send + 'static {
         self.in_flight() == 0
     }
 
+    /// Frees the memory that an [idle](Self::is_idle) handler keeps for the next publish.
+    fn shrink(&mut self);
+
     /// Waits for all publishes in flight after the connection has ended, and reports their results.
     fn finish(
         self,

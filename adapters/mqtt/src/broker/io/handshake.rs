@@ -16,15 +16,15 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug};
+use tracing::{Instrument, Span, debug};
 use weida_bridge::access::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;
-pub(crate) use self::teardown::run;
+pub(crate) use self::teardown::ServedClient;
 use self::teardown::{AdmittedClient, SessionGaugeGuard};
 use super::close::close;
-use super::connection::ConnectionDriver;
+use super::connection::{ConnectionDriver, ServedConnection};
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
 use super::login_watch::LoginWatch;
@@ -40,37 +40,44 @@ use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
 use crate::metrics::{CloseCause, RejectionCause};
 use crate::state::{AcceptParams, Connection};
 
-/// Serves one accepted connection until it ends.
-pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
+/// Serves one accepted connection until it ends. The handshake logs in `span`.
+///
+/// This is not an `async fn`, whose future would keep space for the arguments.
+pub(crate) fn serve_connection<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     stream: Stream,
     remote: ClientAddr,
     stop: CancellationToken,
-) {
-    let started_at = Instant::now();
-    // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
-    let address = remote.ip().filter(|_| !server.is_proxy(remote));
-    let permit = server.admission.admit(address);
-    // Boxed, because the handshake needs more memory than an idle session should hold.
-    let handshake = Box::pin(async {
+    span: Span,
+) -> impl Future<Output = ()> {
+    let handshake = async move {
+        let started_at = Instant::now();
+        // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
+        let address = remote.ip().filter(|_| !server.is_proxy(remote));
+        let permit = server.admission.admit(address);
         let (handshake, eviction) = (Handshake::new(&server, started_at), evicted(&permit));
-        tokio::select! {
+        let admitted = tokio::select! {
             biased;
             admitted = handshake.run(stream, remote, permit, &stop) => admitted,
             () = eviction => {
                 server.count_rejected_connect(RejectionCause::RateLimited);
                 None
             }
+        };
+        if admitted.is_none() {
+            server.metrics.count_closed(CloseCause::Handshake);
         }
-    });
-    let Some((driver, connected)) = handshake.await else {
-        server.metrics.count_closed(CloseCause::Handshake);
-        return;
+        Some(ServedClient::new(server, admitted?, stop))
     };
-    let span = connected.span();
-    Box::pin(run(server, connected, driver, stop))
-        .instrument(span)
-        .await;
+    // Boxed, because the handshake needs more memory than an idle client should hold.
+    let handshake = Box::pin(handshake.instrument(span));
+    async move {
+        let Some(mut client) = handshake.await else {
+            return;
+        };
+        let ended = client.serve().await;
+        client.close(ended).await;
+    }
 }
 
 /// Returns a future that completes if the connection has a permit and is evicted.
@@ -105,7 +112,7 @@ pub(crate) struct Handshake<'a, I> {
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
     pub(crate) fn new(server: &'a Arc<ServerContext<I>>, started_at: Instant) -> Self {
         let deadline = started_at + server.config.handshake_timeout();
-        let connection = Connection::new(server.protocol_limits, deadline.into_std());
+        let connection = Connection::new(Arc::clone(&server.protocol_limits), deadline.into_std());
         Self {
             server,
             started_at,
@@ -171,7 +178,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         remote: ClientAddr,
         mut permit: Result<Permit, AdmitError>,
         stop: &CancellationToken,
-    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+    ) -> Option<(ServedConnection<I>, AdmittedClient)> {
         let (mut stream, remote, connect, _rejection_slot) =
             self.receive(stream, remote, &mut permit, stop).await?;
         let rejection = match &permit {
@@ -193,7 +200,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         connect: &Connect,
         admitted: AcquiredSession,
         permit: Permit,
-    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+    ) -> Option<(ServedConnection<I>, AdmittedClient)> {
         let AcquiredSession {
             session_guard,
             assigned_id: assigned,
@@ -225,15 +232,14 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             .metrics
             .handshakes
             .observe(self.started_at.elapsed().as_secs_f64());
-        // Boxed, because a future stores its arguments twice.
-        let mut driver = Box::new(ConnectionDriver::new(
+        let mut driver = ConnectionDriver::new(
             Arc::clone(self.server),
             stream,
             self.read,
             self.connection,
             Arc::clone(&session_guard.client_handle),
             LoginWatch::new(&session_guard.client_handle, permit, registration),
-        ));
+        );
         let connected = AdmittedClient {
             session_guard,
             gauge,
@@ -245,7 +251,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
                 .client_handle
                 .close(DisconnectRequest::Shutdown);
         }
-        Some((driver, connected))
+        Some((ServedConnection::new(driver), connected))
     }
 
     /// Sends a negative CONNACK if the version has one, and closes.

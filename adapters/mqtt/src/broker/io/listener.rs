@@ -9,7 +9,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, field, info, info_span, warn};
+#[cfg(feature = "cluster")]
+use tracing::Instrument;
+use tracing::{debug, field, info, info_span, warn};
 use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
 use super::acceptor::{Accepted, Acceptor};
@@ -247,11 +249,11 @@ pub(crate) fn spawn<I: PublishHandlerFactory>(
                 connections.spawn(connection.instrument(span));
                 return;
             }
-            connections.spawn(serve_connection(server, stream, remote, stop).instrument(span));
+            connections.spawn(serve_connection(server, stream, remote, stop, span));
         }
         #[cfg(feature = "cluster")]
         Accepted::Channel(shard, channel) => {
-            connections.spawn(serve_channel(server, shard, channel, stop).instrument(span));
+            connections.spawn(serve_channel(server, shard, channel, stop, span).in_current_span());
         }
     }
 }

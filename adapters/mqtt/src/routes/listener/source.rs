@@ -417,6 +417,18 @@ impl PublishHandler for SessionIngress {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
+    fn shrink(&mut self) {
+        self.inputs
+            .take_if(|inputs| inputs.first_route.is_none() && !inputs.uses_several_routes);
+        if let Some(inputs) = &mut self.inputs {
+            **inputs = RouteInputs {
+                first_route: inputs.first_route,
+                uses_several_routes: inputs.uses_several_routes,
+                ..RouteInputs::default()
+            };
+        }
+    }
+
     async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
         let mut drain = async |handler: &mut Self| {
             poll_fn(|cx| {

@@ -15,19 +15,19 @@ use super::super::relay::ShardEnd;
 use super::super::relay::protocol::{
     ACCEPTED, Action, PERMITTED, Request, RequestError, UNPERMITTED,
 };
-use crate::broker::io::handshake::{Handshake, evicted, run};
+use crate::broker::io::handshake::{Handshake, ServedClient, evicted};
 use crate::broker::io::{ConnectRejection, PublishHandlerFactory, ServerContext, Stream};
 use crate::metrics::{CloseCause, RejectionCause};
 
-/// Serves one channel until it ends.
+/// Serves one channel until it ends. The handshake logs in `span`.
 pub(crate) async fn serve_channel<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     shard: Arc<ShardEnd>,
     mut channel: Channel,
     stop: CancellationToken,
+    span: Span,
 ) {
-    // Boxed, because the handshake needs more memory than an idle session should hold.
-    let handshake = Box::pin(async {
+    let handshake = async {
         let mut handshake = Handshake::new(&server, Instant::now());
         let request = Request::read(&mut channel, &mut handshake.read);
         let request = stop.run_until_cancelled(timeout_at(handshake.deadline, request));
@@ -73,22 +73,26 @@ pub(crate) async fn serve_channel<I: PublishHandlerFactory>(
         if admitted.is_none() {
             server.metrics.count_closed(CloseCause::Handshake);
         }
-        Some((admitted?, connection, stop))
-    });
-    let Some(((driver, connected), mut connection, stop)) = handshake.await else {
+        Some((
+            ServedClient::new(Arc::clone(&server), admitted?, stop),
+            connection,
+        ))
+    };
+    // Boxed, because the handshake needs more memory than an idle client should hold.
+    let Some((mut client, mut connection)) = Box::pin(handshake.instrument(span)).await else {
         return;
     };
-    let client = Arc::downgrade(&connected.session_guard.client_handle);
+    let handle = Arc::downgrade(client.handle());
     let close = async {
-        connection.close_on_request(&client).await;
+        connection.close_on_request(&handle).await;
         pending().await
     };
-    let span = connected.span();
-    tokio::select! {
+    let ended = tokio::select! {
         biased;
-        () = close => {}
-        () = Box::pin(run(server, connected, driver, stop)).instrument(span) => {}
-    }
+        () = close => return,
+        ended = client.serve() => ended,
+    };
+    client.close(ended).await;
 }
 
 async fn send(channel: &mut Channel, status: u8) -> io::Result<()> {

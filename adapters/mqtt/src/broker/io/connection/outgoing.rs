@@ -25,20 +25,43 @@ pub(super) struct OutgoingMessages {
     /// Messages that the client acknowledged since the last `settle`. The flag is set if the
     /// message had received PUBREC.
     pub(super) finished: Vec<(MessageCopy, bool)>,
+    /// Whether dropping this marks the client as offline.
+    disconnects_on_drop: bool,
 }
 
 impl OutgoingMessages {
     pub(super) fn new(session: &Arc<Session>) -> Self {
-        let resend = session.outbound().on_connect();
         Self {
             session: Arc::clone(session),
             in_flight: VecDeque::new(),
-            resend,
+            resend: VecDeque::new(),
             copies: VecDeque::new(),
-            replays: session.take_replays(),
+            replays: RetainedReplays::default(),
             loading: None,
             finished: Vec::new(),
+            disconnects_on_drop: true,
         }
+    }
+
+    /// Marks the client as online, and takes over the messages of its previous connection.
+    pub(super) fn connect(&mut self) {
+        self.resend = self.session.outbound().on_connect();
+        self.replays = self.session.take_replays();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+            && self.resend.is_empty()
+            && self.copies.is_empty()
+            && self.replays.is_empty()
+            && self.loading.is_none()
+            && self.finished.is_empty()
+    }
+
+    /// Frees [empty](Self::is_empty) queues, here and in the session. The client stays online.
+    pub(super) fn free(mut self) {
+        self.disconnects_on_drop = false;
+        self.session.outbound().shrink();
     }
 
     /// Completes a message and returns its QoS, or `None` for an unknown identifier.
@@ -86,6 +109,9 @@ impl OutgoingMessages {
 
 impl Drop for OutgoingMessages {
     fn drop(&mut self) {
+        if !self.disconnects_on_drop {
+            return;
+        }
         let mut unfinished = std::mem::take(&mut self.in_flight);
         unfinished.append(&mut self.resend);
         let unsent = std::mem::take(&mut self.copies);

@@ -18,15 +18,23 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOW_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the client keeps up with the messages sent to it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SubscriberProgress {
     /// When the oldest outstanding message was sent, or the last acknowledgement arrived.
     pub(super) unacknowledged_since: Option<Instant>,
     stalled: bool,
-    has_recovered: bool,
+    pub(super) has_recovered: bool,
 }
 
 impl SubscriberProgress {
+    pub(super) const fn new(has_recovered: bool) -> Self {
+        Self {
+            unacknowledged_since: None,
+            stalled: false,
+            has_recovered,
+        }
+    }
+
     const fn timeout(&self) -> Duration {
         match self.has_recovered {
             true => SLOW_STALL_TIMEOUT,

@@ -1,11 +1,13 @@
 //! Runs a session and cleans up after it. Its resources are released before waiting for the client
 //! to close.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
-use tracing::{Span, debug, info_span};
+use tracing::{Instrument, debug};
 
 use super::super::close::close;
 use super::super::context::ServerContext;
@@ -15,9 +17,10 @@ use super::super::stream::Stream;
 use super::super::tenant::PublishFinisher;
 use super::super::write::WriteBuffer;
 use crate::broker::io::connection::{
-    CloseReason, ConnectionDriver, ReleasedConnection, UnackedPublishes,
+    ActiveConnection, CloseReason, ConnectionDriver, ReleasedConnection, ServedConnection,
+    UnackedPublishes,
 };
-use crate::broker::session::{DisconnectRequest, SessionGuard};
+use crate::broker::session::{ConnectionHandle, DisconnectRequest, SessionGuard};
 use crate::config::WillOnShutdown;
 use crate::metrics::{CloseCause, ListenerMetrics};
 use crate::state::Connection;
@@ -28,13 +31,14 @@ pub(crate) struct AdmittedClient {
     pub(super) gauge: SessionGaugeGuard,
 }
 
-impl AdmittedClient {
-    /// Creates the span in which the session is served.
-    pub(crate) fn span(&self) -> Span {
-        let session = self.session_guard.client_handle.session();
-        let claimed_id = &session.key().client_id;
-        info_span!("session", session = session.number(), ?claimed_id)
-    }
+/// A client whose session is being served. This is all that the task of an idle client holds.
+pub(crate) struct ServedClient<I: PublishHandlerFactory> {
+    connection: ServedConnection<I>,
+    /// Dropped after the connection on a panic, so that the client ID is freed only after the
+    /// driver has returned its messages.
+    connected: AdmittedClient,
+    server: Arc<ServerContext<I>>,
+    stop: CancellationToken,
 }
 
 /// Counts one session in the connected gauge. If it is dropped without a close reason, its task has
@@ -68,26 +72,57 @@ impl Drop for SessionGaugeGuard {
     }
 }
 
-/// Serves the session, releases its resources and closes the connection.
-pub(crate) async fn run<I: PublishHandlerFactory>(
-    server: Arc<ServerContext<I>>,
-    // Dropped last on a panic, so that the client ID is freed only after the driver has returned
-    // its messages.
-    connected: AdmittedClient,
-    mut driver: Box<ConnectionDriver<I>>,
-    stop: CancellationToken,
-) {
-    if stop.is_cancelled() {
-        // The shutdown may have been broadcast before this session was registered.
-        connected
-            .session_guard
-            .client_handle
-            .close(DisconnectRequest::Shutdown);
+impl<I: PublishHandlerFactory> ServedClient<I> {
+    /// Tells the routes that the client has connected.
+    pub(crate) fn new(
+        server: Arc<ServerContext<I>>,
+        (connection, connected): (ServedConnection<I>, AdmittedClient),
+        stop: CancellationToken,
+    ) -> Self {
+        let client = Self {
+            connection,
+            connected,
+            server,
+            stop,
+        };
+        if client.stop.is_cancelled() {
+            // The shutdown may have been broadcast before this session was registered.
+            client.handle().close(DisconnectRequest::Shutdown);
+        }
+        publish_event(
+            &client.server,
+            &client.connected,
+            &client.stop,
+            ClientEvent::Connected,
+        );
+        client
     }
-    publish_event(&server, &connected, &stop, ClientEvent::Connected);
-    let close_reason = driver.serve().await;
-    // Boxed, because the cleanup needs more memory than an idle session should hold.
-    Box::pin(clean_up(server, connected, driver, stop, close_reason)).await;
+
+    pub(crate) fn handle(&self) -> &Arc<ConnectionHandle> {
+        &self.connected.session_guard.client_handle
+    }
+
+    /// Serves the client until the connection ends. Pass the result to [`close`](Self::close).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub(crate) fn serve(
+        &mut self,
+    ) -> impl Future<Output = (Box<ActiveConnection<I>>, CloseReason)> {
+        poll_fn(move |cx| self.connection.poll(cx))
+    }
+
+    /// Releases the session and closes the connection. The future is boxed, because it needs more
+    /// memory than an idle client should hold.
+    pub(crate) fn close(
+        self,
+        (active, close_reason): (Box<ActiveConnection<I>>, CloseReason),
+    ) -> Pin<Box<impl Future<Output = ()>>> {
+        let ActiveConnection { driver, span } = *active;
+        let closed = clean_up(self.server, self.connected, driver, self.stop, close_reason);
+        Box::pin(closed.instrument(span))
+    }
 }
 
 /// Passes an event to the current routes. A shutdown causes none, except in a cluster, where the
@@ -108,7 +143,7 @@ fn publish_event<I: PublishHandlerFactory>(
 async fn clean_up<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     mut connected: AdmittedClient,
-    driver: Box<ConnectionDriver<I>>,
+    driver: ConnectionDriver<I>,
     stop: CancellationToken,
     close_reason: CloseReason,
 ) {
