@@ -14,7 +14,9 @@ use tokio_rustls::client::TlsStream;
 use weida_bridge::config::{BrokerConfig, ClientTlsConfig};
 
 use crate::tls::verifier::CertificateRefusal;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, Stream, connect_tcp, tls, websocket};
+use crate::{
+    BrokerUrl, Disconnect, DisconnectKind, Proxy, Socket, Stream, connect_tcp, tls, websocket,
+};
 
 /// Like [`dial`], with the broker's `tls`, and through its `proxy` if it has one.
 ///
@@ -59,6 +61,7 @@ async fn handshake(
 ) -> Result<Stream, Disconnect> {
     const HTTP: &[&[u8]] = &[b"http/1.1"];
     let alpn = if url.websocket.is_some() { HTTP } else { alpn };
+    let socket = Socket::from(socket);
     let stream = match url.tls {
         true => Stream::Tls(start_tls(socket, &url.host, config, alpn).await?),
         false => Stream::Tcp(socket),

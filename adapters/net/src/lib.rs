@@ -25,6 +25,7 @@ mod proxy;
 mod reconnect;
 mod retry_delay;
 mod server;
+mod socket;
 mod stream;
 mod tcp;
 pub mod tls;
@@ -39,6 +40,7 @@ pub use pool::ServerPool;
 pub use proxy::Proxy;
 pub use reconnect::{Connector, OpenConnection, keep_connected};
 pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
+pub use socket::Socket;
 pub use stream::Stream;
 #[cfg(feature = "test-util")]
 pub use tcp::set_host;

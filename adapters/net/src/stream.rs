@@ -5,18 +5,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::WebSocket;
+use crate::{Socket, WebSocket};
 
 /// A byte stream to a broker. TLS and WebSocket buffer what is written until it is flushed.
 #[derive(Debug)]
 pub enum Stream {
     /// Plain TCP.
-    Tcp(TcpStream),
+    Tcp(Socket),
     /// TLS over TCP.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<Socket>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
 }
@@ -29,6 +28,20 @@ impl Stream {
             Self::Tcp(_) => false,
             Self::Tls(_) => true,
             Self::WebSocket(socket) => socket.transport().is_tls(),
+        }
+    }
+
+    /// Lets the stream read only once per millisecond while that saves work and does not slow the
+    /// peer down. This needs at least 5,000 small reads per second. Writes are never delayed.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside a tokio runtime.
+    pub fn batch_reads(&mut self) {
+        match self {
+            Self::Tcp(socket) => socket.batch_reads(),
+            Self::Tls(tls) => tls.get_mut().0.batch_reads(),
+            Self::WebSocket(socket) => socket.transport_mut().batch_reads(),
         }
     }
 }

@@ -8,7 +8,9 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, connect_tcp, dial, start_tls};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, Socket, Stream, connect_tcp, dial, start_tls,
+};
 
 use super::{Connection, Event, MIN_READ};
 use crate::client::Broker;
@@ -27,17 +29,17 @@ impl Connect for Connection {
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, Disconnect> {
         let tls = broker.tls.as_ref();
-        let (stream, info) = if url.websocket.is_some() {
+        let (mut stream, info) = if url.websocket.is_some() {
             let mut stream = dial(url, tls, &[]).await?;
             let info = read_info(&mut stream).await?;
             (stream, info)
         } else if broker.nats.tls_first {
-            let socket = connect_tcp(&url.host, url.port).await?;
+            let socket = Socket::from(connect_tcp(&url.host, url.port).await?);
             let mut stream = start_tls(socket, &url.host, tls, &[b"nats"]).await?;
             let info = read_info(&mut stream).await?;
             (Stream::Tls(stream), info)
         } else {
-            let mut socket = connect_tcp(&url.host, url.port).await?;
+            let mut socket = Socket::from(connect_tcp(&url.host, url.port).await?);
             let info = read_info(&mut socket).await?;
             match url.tls || info.tls_required {
                 true => (
@@ -50,6 +52,7 @@ impl Connect for Connection {
         if !info.headers {
             return Err(reason::NO_HEADERS);
         }
+        stream.batch_reads();
         let is_tls = stream.is_tls();
         let options = connect_options(broker, &info.nonce, is_tls)?.to_string();
         let mut connection = Self::new(stream, info, broker, Arc::clone(metrics));
