@@ -20,6 +20,7 @@ pub use prometheus_client::metrics::gauge::Gauge;
 pub use prometheus_client::metrics::histogram::Histogram;
 
 pub use histogram::LatencyCounts;
+pub(crate) use histogram::LatencyRecorder;
 pub use scope::{Labels, MetricsScope};
 
 /// A gauge with a floating-point value.

@@ -491,7 +491,7 @@ impl EgressProbe {
     fn send(&self, envelope: Envelope, deadline: Option<Instant>) -> PendingOutcome {
         let mut source = self.0.source();
         source.prepare();
-        let mut message = source.filter(Some(0), envelope, true);
+        let mut message = source.filter(Some(0), envelope.into(), true);
         message.deadline = deadline;
         source.enqueue(message);
         let mut acks = Vec::new();

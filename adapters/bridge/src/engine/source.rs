@@ -90,11 +90,16 @@ impl SourceHandle {
     }
 
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
-    #[inline]
+    // An envelope is large, and each call that is not inlined would copy it.
+    #[inline(always)]
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
+        self.push_allocated(tag, Arc::new(envelope));
+    }
+
+    fn push_allocated(&mut self, tag: Option<AckTag>, envelope: Arc<Envelope>) {
         self.prepare();
         if let Some(splitter) = &mut self.splitter {
-            return splitter.push(tag, envelope);
+            return splitter.push(tag, Arc::unwrap_or_clone(envelope));
         }
         let message = self.filter(tag, envelope, true);
         self.enqueue(message);
@@ -115,7 +120,7 @@ impl SourceHandle {
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
             && !partial.payload.is_empty();
         self.prepare();
-        let mut message = self.filter(tag, partial, !self.options.replay);
+        let mut message = self.filter(tag, Arc::new(partial), !self.options.replay);
         let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {
             let reason = reason.into();
@@ -352,12 +357,11 @@ impl SourceHandle {
 
     /// Starts the message's span, and runs the route's filter if it `applies`. Both happen in the
     /// caller's task and outside the route's lock.
-    // An envelope is large, and each call that is not inlined would copy it.
     #[inline(always)]
     pub(crate) fn filter(
         &mut self,
         tag: Option<AckTag>,
-        mut envelope: Envelope,
+        mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
@@ -365,10 +369,11 @@ impl SourceHandle {
             let Some(filter) = &active.filter.1 else {
                 return (None, Ok(()));
             };
-            let span = filter.start_span(&mut envelope);
+            let envelope = Arc::make_mut(&mut envelope);
+            let span = filter.start_span(envelope);
             let stored_by = self.options.replay.then(|| engine.id());
             match applies {
-                true => (span, filter.apply(&mut envelope, stored_by)),
+                true => (span, filter.apply(envelope, stored_by)),
                 false => (span, Ok(())),
             }
         }));
@@ -376,7 +381,7 @@ impl SourceHandle {
             let outcome = Outcome::Dropped(DropCause::Internal);
             (None, Err((outcome, "the route's filter panicked".into())))
         });
-        let mut message = PendingMessage::new(tag, envelope);
+        let mut message = PendingMessage::shared(tag, envelope);
         message.verdict = verdict.err().map(Box::new);
         message.span = span;
         if let Some(span) = &mut message.span {
@@ -388,6 +393,7 @@ impl SourceHandle {
         message
     }
 
+    #[inline]
     pub(crate) fn enqueue(&mut self, message: PendingMessage) {
         let (_, active) = Self::activate(&self.ends, &mut self.active, self.options);
         active.outstanding += usize::from(message.tag.is_some());
@@ -396,6 +402,7 @@ impl SourceHandle {
         active.pushed.push_back(message);
     }
 
+    #[inline]
     fn activate<'a>(
         ends: &'a RouteEnds,
         active: &'a mut Option<Box<ActiveSource>>,

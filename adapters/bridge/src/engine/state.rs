@@ -57,7 +57,7 @@ use crate::engine::ack::{Ack, AckTag};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
-use crate::metrics::LatencyCounts;
+use crate::metrics::{LatencyCounts, LatencyRecorder};
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;
@@ -140,8 +140,8 @@ pub(crate) struct RouteCore {
     may_expire: bool,
 
     counters: Counters,
-    latency: LatencyCounts,
-    attempt_time: LatencyCounts,
+    latency: LatencyRecorder,
+    attempt_time: LatencyRecorder,
     last_input: Option<Instant>,
     last_delivery: Option<Instant>,
     last_failure: Option<(Instant, Reason)>,
@@ -217,6 +217,7 @@ impl PendingMessage {
         Self::shared(tag, Arc::new(envelope))
     }
 
+    #[inline]
     pub(crate) fn shared(tag: Option<AckTag>, envelope: Arc<Envelope>) -> Self {
         Self {
             tag,
@@ -378,8 +379,8 @@ impl RouteCore {
             next_tick: None,
             may_expire: false,
             counters,
-            latency: LatencyCounts::default(),
-            attempt_time: LatencyCounts::default(),
+            latency: LatencyRecorder::default(),
+            attempt_time: LatencyRecorder::default(),
             last_input: None,
             last_delivery: None,
             last_failure: None,
@@ -522,7 +523,7 @@ impl RouteCore {
     }
 
     pub(crate) const fn histograms(&self) -> [&LatencyCounts; 2] {
-        [&self.latency, &self.attempt_time]
+        [&self.latency.counts, &self.attempt_time.counts]
     }
 
     /// Returns the next source that has something new to poll.

@@ -89,6 +89,7 @@ pub struct Envelope {
 impl Envelope {
     /// Creates a message without metadata.
     #[must_use]
+    #[inline]
     pub fn new(topic: Topic, payload: Bytes, received_at: Instant) -> Self {
         Self {
             payload,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
+use tokio::time::Instant;
 
 use super::LATENCY_BUCKETS;
 
@@ -39,8 +40,11 @@ impl LatencyCounts {
 
     /// Adds one duration.
     pub fn record(&mut self, duration: Duration) {
-        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        self.counts[BOUNDS_MICROS.partition_point(|bound| *bound < nanos / 1000)] += 1;
+        self.add(bucket_and_nanos(duration));
+    }
+
+    const fn add(&mut self, (bucket, nanos): (usize, u64)) {
+        self.counts[bucket] += 1;
         self.sum_nanos = self.sum_nanos.wrapping_add(nanos);
     }
 
@@ -63,6 +67,32 @@ impl LatencyCounts {
     }
 }
 
+fn bucket_and_nanos(duration: Duration) -> (usize, u64) {
+    let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+    let bucket = BOUNDS_MICROS.partition_point(|bound| *bound < nanos / 1000);
+    (bucket, nanos)
+}
+
+/// Records times between two instants. The messages of a batch share both, so it finds their bucket
+/// only once.
+#[derive(Debug, Default)]
+pub(crate) struct LatencyRecorder {
+    pub(crate) counts: LatencyCounts,
+    last_times: Option<(Instant, Instant)>,
+    last_value: (usize, u64),
+}
+
+impl LatencyRecorder {
+    #[inline]
+    pub(crate) fn record(&mut self, start: Instant, end: Instant) {
+        if self.last_times != Some((start, end)) {
+            self.last_times = Some((start, end));
+            self.last_value = bucket_and_nanos(end.saturating_duration_since(start));
+        }
+        self.counts.add(self.last_value);
+    }
+}
+
 impl EncodeMetric for LatencyCounts {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let bounds = LATENCY_BUCKETS.into_iter().chain([f64::INFINITY]);
@@ -79,6 +109,18 @@ impl EncodeMetric for LatencyCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recorder_counts_repeated_and_changed_times() {
+        let zero = Instant::now();
+        let (mut recorder, mut expected) = (LatencyRecorder::default(), LatencyCounts::default());
+        for times in [[0, 1], [0, 1], [0, 900], [899, 900]] {
+            let [start, end] = times.map(Duration::from_millis);
+            recorder.record(zero + start, zero + end);
+            expected.record(end - start);
+        }
+        assert_eq!(recorder.counts, expected);
+    }
 
     #[test]
     fn upper_bounds_are_inclusive() {

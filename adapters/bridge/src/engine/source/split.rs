@@ -150,7 +150,7 @@ impl Splitter {
         });
         let mut pushed = 0;
         for part in parts.take(BATCH) {
-            let part = self.handle.filter(message.tag, part, true);
+            let part = self.handle.filter(message.tag, part.into(), true);
             self.handle.enqueue(part);
             pushed += 1;
         }

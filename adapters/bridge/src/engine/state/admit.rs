@@ -518,7 +518,6 @@ impl RouteCore {
         self.request_bytes -= message.size;
         self.counters
             .finish(message.envelope.payload.len(), outcome);
-        let took = now.saturating_duration_since(message.envelope.received_at);
-        self.latency.record(took);
+        self.latency.record(message.envelope.received_at, now);
     }
 }

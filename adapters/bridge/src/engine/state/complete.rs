@@ -192,8 +192,7 @@ impl RouteCore {
             self.record_in_breaker(index, class, now);
         }
         let entry = &mut self.entries[index];
-        let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
-        self.attempt_time.record(took);
+        self.attempt_time.record(entry.sent_at.unwrap_or(now), now);
         entry.attempts += u32::from(!matches!(
             class,
             OutcomeClass::Unavailable | OutcomeClass::NoSubscriber
@@ -655,8 +654,7 @@ impl RouteCore {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
         if entry.row != Row::Written && self.settings.requests.is_none() {
-            let took = now.saturating_duration_since(entry.envelope.received_at);
-            self.latency.record(took);
+            self.latency.record(entry.envelope.received_at, now);
         }
         if let Some((id, tag)) = entry.source.take() {
             let source = &mut self.sources[id];
