@@ -1,6 +1,7 @@
-//! Boxed message properties, so that a message without properties pays for one pointer only.
+//! Boxed message properties, so that a message without properties stays small.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -11,7 +12,16 @@ use super::{MessageProperties, UserProperties};
 /// Dereferences to `MessageProperties`. A message without properties, such as any 3.1.1 message,
 /// allocates nothing, which keeps [`Publish`](super::Publish) small and cheap to move.
 #[derive(Debug, Clone, Default)]
-pub struct BoxedProperties(Option<Box<MessageProperties>>);
+pub struct BoxedProperties(Storage);
+
+#[derive(Debug, Clone, Default)]
+enum Storage {
+    #[default]
+    Absent,
+    Owned(Box<MessageProperties>),
+    /// Copied on the first change.
+    Shared(Arc<MessageProperties>),
+}
 
 static EMPTY: MessageProperties = MessageProperties {
     payload_is_utf8: None,
@@ -26,12 +36,20 @@ impl BoxedProperties {
     /// Returns `true` if no properties are allocated. Allocated properties may still be empty.
     #[must_use]
     pub const fn is_absent(&self) -> bool {
-        self.0.is_none()
+        matches!(self.0, Storage::Absent)
     }
 
-    /// Returns the properties if they are allocated. Never allocates.
+    /// Returns properties that their clones share until they are changed.
+    pub(crate) fn shared(properties: MessageProperties) -> Self {
+        match properties.is_empty() {
+            true => Self::default(),
+            false => Self(Storage::Shared(Arc::new(properties))),
+        }
+    }
+
+    /// Returns the properties if they are allocated.
     pub fn allocated_mut(&mut self) -> Option<&mut MessageProperties> {
-        self.0.as_deref_mut()
+        (!self.is_absent()).then(|| &mut **self)
     }
 }
 
@@ -39,26 +57,44 @@ impl Deref for BoxedProperties {
     type Target = MessageProperties;
 
     fn deref(&self) -> &MessageProperties {
-        self.0.as_deref().unwrap_or(&EMPTY)
+        match &self.0 {
+            Storage::Absent => &EMPTY,
+            Storage::Owned(properties) => properties,
+            Storage::Shared(properties) => properties,
+        }
     }
 }
 
 /// Allocates the properties if needed, unlike [`allocated_mut`](BoxedProperties::allocated_mut).
 impl DerefMut for BoxedProperties {
     fn deref_mut(&mut self) -> &mut MessageProperties {
-        self.0.get_or_insert_default()
+        match self.0 {
+            Storage::Absent => {
+                self.0 = Storage::Owned(Box::default());
+                self.deref_mut()
+            }
+            Storage::Owned(ref mut properties) => properties,
+            Storage::Shared(ref mut properties) => Arc::make_mut(properties),
+        }
     }
 }
 
 impl From<MessageProperties> for BoxedProperties {
     fn from(properties: MessageProperties) -> Self {
-        Self((properties != EMPTY).then(|| Box::new(properties)))
+        match properties.is_empty() {
+            true => Self::default(),
+            false => Self(Storage::Owned(Box::new(properties))),
+        }
     }
 }
 
 impl From<BoxedProperties> for MessageProperties {
     fn from(boxed: BoxedProperties) -> Self {
-        boxed.0.map(|properties| *properties).unwrap_or_default()
+        match boxed.0 {
+            Storage::Absent => Self::default(),
+            Storage::Owned(properties) => *properties,
+            Storage::Shared(properties) => Arc::unwrap_or_clone(properties),
+        }
     }
 }
 
@@ -73,6 +109,19 @@ impl Eq for BoxedProperties {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changing_shared_properties_does_not_change_their_clones() {
+        let first = BoxedProperties::shared(MessageProperties {
+            message_expiry_secs: Some(1),
+            ..MessageProperties::default()
+        });
+        let mut second = first.clone();
+        assert!(std::ptr::eq(&*first, &*second));
+        second.allocated_mut().unwrap().message_expiry_secs = None;
+        assert_eq!(first.message_expiry_secs, Some(1));
+        assert!(second.is_empty());
+    }
 
     #[test]
     fn absent_and_empty_are_the_same() {

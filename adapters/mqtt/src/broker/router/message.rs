@@ -34,8 +34,8 @@ impl Message {
             .message
             .lifetime()
             .map(|lifetime| now + lifetime);
-        if let Some(message) = publish.properties.message.allocated_mut() {
-            message.message_expiry_secs = None;
+        if expires_at.is_some() {
+            publish.properties.message.message_expiry_secs = None;
         }
         Self::with_expiry(publish, now, expires_at)
     }

@@ -52,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                             let message = &mut publish.properties.message;
                             let expires_at =
                                 message.lifetime().map(|remaining| self.now + remaining);
-                            if let Some(message) = message.allocated_mut() {
+                            if expires_at.is_some() {
                                 message.message_expiry_secs = None;
                             }
                             self.session.push(publish, expires_at, pending, self.now);

@@ -276,7 +276,7 @@ impl Egress {
                         }
                         has_lost_subscriber |= !was_refused;
                     }
-                    self.settle(published, status);
+                    self.settle(&published, status);
                 }
             }
         }
@@ -556,7 +556,7 @@ impl Egress {
         if published.is_pending(status, || router.has_several_subscribers()) {
             self.awaiting_subscribers.push_back(published);
         } else {
-            self.settle(published, status);
+            self.settle(&published, status);
         }
         delivered.congested
     }
@@ -567,12 +567,12 @@ impl Egress {
     }
 
     /// Completes a message that no responsive subscriber delays any more.
-    fn settle(&mut self, published: PublishedMessage, status: SettlementStatus) {
+    fn settle(&mut self, published: &PublishedMessage, status: SettlementStatus) {
         let PublishedMessage {
             delivery, topic, ..
-        } = &published;
+        } = published;
         let (outcome, problem) = match published.copies.outcome(status) {
-            Ok(outcome) => return self.complete_delivered(&published, outcome),
+            Ok(outcome) => return self.complete_delivered(published, outcome),
             Err(failure) => failure,
         };
         let describe = || Reason::from(format!("topic {:?}: {problem}", Untrusted(topic.as_str())));
@@ -580,7 +580,7 @@ impl Egress {
             Outcome::Unavailable => {
                 self.return_to_route(delivery, describe());
                 if status.is_open() {
-                    self.remember_overdue(&published, None);
+                    self.remember_overdue(published, None);
                 }
             }
             Outcome::Dropped(DropCause::NoSubscriber) if published.copies.reliable => {
@@ -595,7 +595,7 @@ impl Egress {
                 self.completed.push((delivery.id, outcome));
             }
             Outcome::Published { .. } => {
-                self.count_dropped(&published);
+                self.count_dropped(published);
                 self.completed.push((delivery.id, outcome));
             }
             Outcome::Refused(_) if delivery.envelope.is_expired(Instant::now()) => {

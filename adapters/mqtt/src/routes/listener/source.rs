@@ -221,7 +221,7 @@ impl SessionIngress {
                 inputs.uses_several_routes |= *inputs.first_route.get_or_insert(index) != index;
             }
             let position = inputs.activate(&self.routes, index);
-            let Some(topic) = inputs.topic.clone() else {
+            let Some(topic) = &inputs.topic else {
                 return;
             };
             let message = ClientMessage {

@@ -34,11 +34,18 @@ const FIRST_REQUEST_TAG: AckTag = 1 << 63;
 /// A client's message for one route.
 pub(super) struct ClientMessage<'a> {
     pub(super) publish: &'a Publish,
-    pub(super) topic: Topic,
+    pub(super) topic: &'a Topic,
     pub(super) client: &'a ConnectionHandle,
     /// The serial number of the publish on its connection. `None` at QoS 0 and for a will.
     pub(super) serial: Option<u64>,
     pub(super) now: Instant,
+}
+
+impl ClientMessage<'_> {
+    #[inline]
+    fn envelope(&self) -> Envelope {
+        Envelope::new(self.topic.clone(), self.publish.payload.clone(), self.now)
+    }
 }
 
 /// The handling of QoS 0 messages while the route is full.
@@ -116,7 +123,8 @@ impl RouteInput {
         requester: Option<Requester>,
     ) -> Result<Option<PublishVerdict>, PublishRejection> {
         let (serial, client) = (message.serial, message.client);
-        let (envelope, result) = self.envelope(message);
+        let mut envelope = message.envelope();
+        let result = self.fill(&message, &mut envelope);
         if !self.route().keeps_names() && !client.access().may_route(self.route(), &envelope) {
             return Err(not_authorized());
         }
@@ -141,7 +149,8 @@ impl RouteInput {
     /// Makes the route dead-letter a message that exceeds the listener's limit.
     pub(super) fn reject_too_large(&mut self, message: ClientMessage<'_>) {
         let (serial, bytes) = (message.serial, message.publish.payload.len());
-        let (envelope, _) = self.envelope(message);
+        let mut envelope = message.envelope();
+        let _: Result<(), HeadersError> = self.fill(&message, &mut envelope);
         let payload = match bytes {
             0 => "the payload, which was not kept,".to_owned(),
             _ => format!("the payload of {bytes} bytes"),
@@ -152,17 +161,15 @@ impl RouteInput {
             .reject(serial, envelope, DropCause::TooLarge, reason);
     }
 
-    /// Converts a publish. After an error the envelope lacks the headers that did not fit.
-    fn envelope(&mut self, message: ClientMessage<'_>) -> (Envelope, Result<(), HeadersError>) {
-        let ClientMessage {
-            publish,
-            topic,
-            client,
-            serial,
-            now,
-        } = message;
+    /// Adds the metadata of a publish. After an error the envelope lacks the headers that did not
+    /// fit.
+    fn fill(
+        &mut self,
+        message: &ClientMessage<'_>,
+        envelope: &mut Envelope,
+    ) -> Result<(), HeadersError> {
+        let (publish, client, serial) = (message.publish, message.client, message.serial);
         let config = &self.source.config;
-        let mut envelope = Envelope::new(topic, publish.payload.clone(), now);
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
         // A will has no serial, and no client that could send it again.
         envelope.redeliverable = !envelope.at_most_once && serial.is_some();
@@ -184,8 +191,7 @@ impl RouteInput {
                 &[]
             },
         };
-        let result = self.headers.fill(mapped, &mut envelope);
-        (envelope, result)
+        self.headers.fill(mapped, envelope)
     }
 
     pub(super) fn set_spool_when_slow(&mut self, enabled: bool) {
