@@ -22,7 +22,7 @@ group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton no
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
-group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy"
+group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
 group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge kafka"
@@ -81,7 +81,7 @@ prerequisite kafka Maven 55 \
     "$(echo org.apache.kafka:kafka{_2.13,-tools}:4.4.0) org.slf4j:slf4j-simple:1.7.36" \
     "kafka/lib/kafka_2.13-4.4.0.jar"
 prerequisite rabbitmq4 conda-forge 330 "rabbitmq-server=4.2" "rabbitmq-4/bin/rabbitmq-server"
-prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook actionlint shellcheck" \
+prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook=0.5 actionlint shellcheck" \
     "conda/bin/helm conda/bin/mdbook conda/bin/actionlint"
 prerequisite kube-apiserver conda-forge 530 "kubernetes-server=1.34 etcd" \
     "kubernetes/bin/kube-apiserver kubernetes/bin/etcd"

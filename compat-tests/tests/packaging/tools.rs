@@ -1,5 +1,7 @@
 //! The Helm chart, the Compose cluster, the book and the workflows, checked with their own tools.
 
+mod book;
+
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,14 +10,16 @@ fn docker() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker")
 }
 
-/// Returns the program that `compat-tests/install` installed, or else the one on `PATH`.
-fn tool(name: &str) -> PathBuf {
+/// Returns the folder into which `compat-tests/install` installs.
+fn cache() -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
-    let installed = cache
-        .unwrap_or_else(home)
-        .join("weida/conda/bin")
-        .join(name);
+    cache.unwrap_or_else(home).join("weida")
+}
+
+/// Returns the program that `compat-tests/install` installed, or else the one on `PATH`.
+fn tool(name: &str) -> PathBuf {
+    let installed = cache().join("conda/bin").join(name);
     if installed.exists() {
         installed
     } else {
@@ -156,37 +160,6 @@ fn files_of_the_compose_cluster_are_valid() {
     assert_nats_accepts(&std::fs::read_to_string(folder.join("nats.conf")).unwrap());
     let mut haproxy = Command::new("/usr/sbin/haproxy");
     output(haproxy.args(["-c", "-f"]).arg(folder.join("haproxy.cfg"))).unwrap();
-}
-
-/// Every page in `SUMMARY.md` exists, and every page is in `SUMMARY.md`.
-#[test]
-fn book_builds_and_lists_every_page() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let folder = tempfile::tempdir().unwrap();
-    let mut mdbook = Command::new(tool("mdbook"));
-    output(mdbook.arg("build").arg(&docs).arg("-d").arg(folder.path())).unwrap();
-    let summary = std::fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
-    let linked = summary
-        .split("](")
-        .skip(1)
-        .filter_map(|rest| rest.split(')').next());
-    let linked: Vec<&str> = linked.collect();
-    for page in &linked {
-        // mdBook creates an empty file for a missing page.
-        let text = std::fs::read_to_string(docs.join(page)).unwrap();
-        assert!(text.starts_with("# ") && text.lines().count() > 2, "{page}");
-    }
-    for part in ["", "protocols", "runtime"] {
-        for entry in std::fs::read_dir(docs.join(part)).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.strip_prefix(&docs).unwrap().to_str().unwrap();
-            let is_page = name.ends_with(".md") && name != "SUMMARY.md";
-            assert!(
-                !is_page || linked.contains(&name),
-                "{name} is not in the book"
-            );
-        }
-    }
 }
 
 #[test]
