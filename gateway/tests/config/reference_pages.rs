@@ -31,10 +31,11 @@ fn entry(key: &KeyReference) -> String {
         true => format!("`{path}_env`, `{path}_file`, `{path}`"),
         false => format!("`{path}`"),
     };
-    let default = match &key.default {
-        _ if key.is_required => "; **required**".to_owned(),
-        Some(value) => format!("; default: `{value}`"),
-        None => String::new(),
+    let default = match (path.rsplit_once('.'), &key.default) {
+        (Some((table, _)), _) if key.is_required => format!("; required in `{table}`"),
+        (None, _) if key.is_required => "; **required**".to_owned(),
+        (_, Some(value)) => format!("; default: `{value}`"),
+        (_, None) => String::new(),
     };
     let (value_type, description) = (&key.value_type, schema::description(&key.schema));
     let mut text = format!("\n### {name}\n\n*{value_type}{default}*\n\n{description}\n");
@@ -110,9 +111,31 @@ fn old_keys_page() -> String {
     lines.concat()
 }
 
+/// Returns the tables, with the keys inside a route's `from` and `to` in tables of their own.
+fn tables() -> Vec<TableReference> {
+    let mut tables = reference(&adapters());
+    let route = tables.iter_mut().find(|table| table.path == "route");
+    let route = route.expect("the table of routes");
+    let ends = [("route.from", "from."), ("route.to", "to.")].map(|(path, prefix)| {
+        let nested = route
+            .keys
+            .extract_if(.., |key| key.path.starts_with(prefix));
+        let keys = nested.map(|key| KeyReference {
+            path: key.path[prefix.len()..].to_owned(),
+            ..key
+        });
+        TableReference {
+            path,
+            adapter: None,
+            keys: keys.collect(),
+        }
+    });
+    ends.into_iter().chain(tables).collect()
+}
+
 #[test]
 fn reference_pages_are_up_to_date() {
-    let tables = reference(&adapters());
+    let tables = tables();
     let paths = BTreeSet::from_iter(tables.iter().map(|table| table.path));
     let pages = paths.into_iter();
     let pages = pages.map(|path| (path.replace('.', "-"), table_page(&tables, path)));
