@@ -1,5 +1,6 @@
 //! Runs the ZMTP handshake state machine over a stream.
 
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -160,7 +161,7 @@ impl From<Violation> for HandshakeError {
 async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), HandshakeError> {
     let out = handshake.take_output();
     stream
-        .write_all(&out, &[])
+        .write_all(&mut [IoSlice::new(&out)])
         .await
         .map_err(|_| HandshakeError::Io("connection lost"))
 }

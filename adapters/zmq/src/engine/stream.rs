@@ -149,23 +149,20 @@ impl Stream {
         }
     }
 
-    /// Writes all of `head` and then all of `body`.
-    pub(crate) async fn write_all(&self, mut head: &[u8], mut body: &[u8]) -> io::Result<()> {
-        while !head.is_empty() || !body.is_empty() {
-            let slices = [IoSlice::new(head), IoSlice::new(body)];
-            let result = match self.registered()? {
-                Transport::Tcp(stream) if body.is_empty() => stream.try_write(head),
-                Transport::Unix(stream) if body.is_empty() => stream.try_write(head),
-                Transport::Tcp(stream) => stream.try_write_vectored(&slices),
-                Transport::Unix(stream) => stream.try_write_vectored(&slices),
+    /// Writes all of `slices`, in order.
+    pub(crate) async fn write_all(&self, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+        // Skips leading empty slices, because writing no bytes counts as an error.
+        IoSlice::advance_slices(&mut slices, 0);
+        while !slices.is_empty() {
+            let result = match (self.registered()?, &*slices) {
+                (Transport::Tcp(stream), [slice]) => stream.try_write(slice),
+                (Transport::Unix(stream), [slice]) => stream.try_write(slice),
+                (Transport::Tcp(stream), slices) => stream.try_write_vectored(slices),
+                (Transport::Unix(stream), slices) => stream.try_write_vectored(slices),
             };
             match result {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => {
-                    let from_head = written.min(head.len());
-                    head = &head[from_head..];
-                    body = &body[written - from_head..];
-                }
+                Ok(written) => IoSlice::advance_slices(&mut slices, written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     poll_fn(|context| self.poll_writable(context)).await?;
                 }

@@ -1,10 +1,10 @@
 //! The write half of a connection, which coalesces queued messages into few system calls.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use super::stream::Stream;
 use crate::core::pipe::Control;
@@ -22,6 +22,8 @@ pub(crate) struct Writer<'a> {
     stream: &'a Stream,
     encryptor: Option<CurveEncryptor>,
     buffer: BytesMut,
+    /// The frame bodies that are not copied, each with the offset in `buffer` at which it belongs.
+    large_bodies: Vec<(usize, Bytes)>,
     /// The buffer is flushed when it holds this many bytes.
     flush_bytes: usize,
     /// Number of messages that have been dequeued but not completely written.
@@ -39,6 +41,7 @@ impl<'a> Writer<'a> {
             stream,
             encryptor,
             buffer: BytesMut::new(),
+            large_bodies: Vec::new(),
             flush_bytes,
             in_flight,
         }
@@ -56,14 +59,21 @@ impl<'a> Writer<'a> {
         for item in control.drain(..) {
             match item {
                 Control::Command(command) => self.encode_command(&command)?,
-                Control::Message(frames) => self.write_message(&frames).await?,
+                Control::Message(frames) => self.encode_message(&frames)?,
                 Control::Remainder(bytes) => self.buffer.extend_from_slice(&bytes),
             }
+            if self.buffer.len() >= self.flush_bytes {
+                self.flush().await?;
+            }
         }
-        for frames in batch.drain(..) {
-            self.write_message(&frames).await?;
+        for frames in &*batch {
+            self.encode_message(frames)?;
+            if self.buffer.len() >= self.flush_bytes {
+                self.flush().await?;
+            }
         }
-        self.flush(&[]).await?;
+        batch.clear();
+        self.flush().await?;
         self.in_flight.store(0, Ordering::Relaxed);
         if self.buffer.capacity() > 4 * self.flush_bytes {
             self.buffer = BytesMut::new();
@@ -79,7 +89,7 @@ impl<'a> Writer<'a> {
     /// Writes one command and flushes it.
     pub(crate) async fn write_command(&mut self, command: &Command) -> io::Result<()> {
         self.encode_command(command)?;
-        self.flush(&[]).await
+        self.flush().await
     }
 
     fn encode_command(&mut self, command: &Command) -> io::Result<()> {
@@ -93,40 +103,86 @@ impl<'a> Writer<'a> {
         .map_err(io::Error::other)
     }
 
-    async fn write_message(&mut self, frames: &Frames) -> io::Result<()> {
-        if self.encryptor.is_none()
-            && frames
-                .as_slice()
-                .iter()
-                .any(|frame| frame.len() >= ZERO_COPY_BYTES)
-        {
-            let last = frames.len() - 1;
-            for (index, body) in frames.as_slice().iter().enumerate() {
-                let flags = if index == last {
-                    FrameFlags::LAST
-                } else {
-                    FrameFlags::MORE
-                };
-                if body.len() >= ZERO_COPY_BYTES {
-                    encode_header(flags, body.len(), &mut self.buffer);
-                    self.flush(body).await?;
-                } else {
-                    encode_frame(None, flags, body, &mut self.buffer).map_err(io::Error::other)?;
-                }
-            }
-        } else {
-            encode_message(self.encryptor.as_mut(), frames, &mut self.buffer)
-                .map_err(io::Error::other)?;
+    fn encode_message(&mut self, frames: &Frames) -> io::Result<()> {
+        if self.encryptor.is_some() {
+            let encoded = encode_message(self.encryptor.as_mut(), frames, &mut self.buffer);
+            return encoded.map_err(io::Error::other);
         }
-        if self.buffer.len() >= self.flush_bytes {
-            self.flush(&[]).await?;
+        for (index, body) in frames.as_slice().iter().enumerate() {
+            let flags = match index + 1 == frames.len() {
+                true => FrameFlags::LAST,
+                false => FrameFlags::MORE,
+            };
+            encode_header(flags, body.len(), &mut self.buffer);
+            if body.len() >= ZERO_COPY_BYTES {
+                self.large_bodies.push((self.buffer.len(), body.clone()));
+            } else {
+                self.buffer.extend_from_slice(body);
+            }
         }
         Ok(())
     }
 
-    async fn flush(&mut self, body: &[u8]) -> io::Result<()> {
-        let result = self.stream.write_all(&self.buffer, body).await;
+    async fn flush(&mut self) -> io::Result<()> {
+        let result = if self.large_bodies.is_empty() {
+            let slices = &mut [IoSlice::new(&self.buffer)];
+            self.stream.write_all(slices).await
+        } else {
+            let (mut slices, mut start) = (Vec::new(), 0);
+            for (offset, body) in &self.large_bodies {
+                slices.extend([&self.buffer[start..*offset], &body[..]].map(IoSlice::new));
+                start = *offset;
+            }
+            slices.push(IoSlice::new(&self.buffer[start..]));
+            self.stream.write_all(&mut slices).await
+        };
         self.buffer.clear();
+        self.large_bodies.clear();
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::engine::stream::Transport;
+
+    #[tokio::test]
+    async fn copied_and_large_frames_keep_their_order_across_partial_writes() {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let frame = |(fill, size)| Bytes::from(vec![fill; size]);
+        let message = |sizes: &[usize]| {
+            Frames::many(
+                (1..=u8::MAX)
+                    .cycle()
+                    .zip(sizes.to_vec())
+                    .map(frame)
+                    .collect(),
+            )
+        };
+        let mut batch = VecDeque::from([
+            message(&[ZERO_COPY_BYTES]),
+            message(&[3, 1 << 20, 0, ZERO_COPY_BYTES, ZERO_COPY_BYTES - 1]),
+            // More slices than one system call takes.
+            message(&[ZERO_COPY_BYTES; 600]),
+            message(&[5]),
+            message(&[ZERO_COPY_BYTES]),
+        ]);
+        let (mut expected, mut received) = (BytesMut::new(), Vec::new());
+        for frames in &batch {
+            encode_message(None, frames, &mut expected).unwrap();
+        }
+        let write = async move {
+            let (stream, in_flight) = (Stream::from(Transport::Unix(ours)), AtomicU64::new(0));
+            let mut writer = Writer::new(&stream, None, 1024, &in_flight);
+            writer.write(&mut Vec::new(), &mut batch).await.unwrap();
+            assert!(batch.is_empty());
+        };
+        let ((), read) = tokio::join!(write, theirs.read_to_end(&mut received));
+        assert_eq!(read.unwrap(), expected.len());
+        assert!(received == expected);
     }
 }

@@ -59,11 +59,11 @@ pub struct Frame {
 }
 
 /// Writes the shortest header for a body of `body_bytes`.
+#[inline]
 pub fn encode_header(flags: FrameFlags, body_bytes: usize, out: &mut impl BufMut) {
     match u8::try_from(body_bytes) {
         Ok(size) => {
-            out.put_u8(flags.bits());
-            out.put_u8(size);
+            out.put_slice(&[flags.bits(), size]);
         }
         Err(_) => {
             out.put_u8(flags.bits() | LONG);
