@@ -30,7 +30,7 @@ use crate::engine::context::ContextInner;
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorHub};
-use crate::options::SocketOptions;
+use crate::options::{LiveOption, SocketOptions};
 
 use crate::zmtp::traffic::encode_message;
 use crate::zmtp::{Frames, SocketType};
@@ -88,6 +88,8 @@ pub(crate) struct SharedSocket {
     prefetch_stale: Arc<AtomicBool>,
     /// Counts sends and receives for cooperative scheduling. It need not be exact.
     calls: AtomicU32,
+    /// The current `xpub_nodrop`, which a send reads without the lock.
+    nodrop: AtomicBool,
     pub(crate) readable: Arc<Notify>,
     pub(crate) writable: Arc<Notify>,
     pub(crate) endpoints: Mutex<Vec<EndpointEntry>>,
@@ -115,6 +117,7 @@ impl SharedSocket {
         let core = SocketCore::new(kind, options.clone());
         Self {
             kind,
+            nodrop: AtomicBool::new(options.xpub_nodrop),
             options: Arc::new(options),
             prefetched: Mutex::default(),
             prefetch_stale: Arc::clone(&core.prefetch_stale),
@@ -164,6 +167,9 @@ impl SharedSocket {
     #[inline]
     pub(crate) async fn consume_send_budget(&self) {
         match self.kind {
+            SocketType::Pub | SocketType::XPub if self.nodrop.load(Ordering::Relaxed) => {
+                self.consume_budget().await;
+            }
             SocketType::Pub
             | SocketType::XPub
             | SocketType::XSub
@@ -171,6 +177,14 @@ impl SharedSocket {
             | SocketType::Router => tokio::task::consume_budget().await,
             _ => self.consume_budget().await,
         }
+    }
+
+    /// Changes an option of the open socket.
+    pub(crate) fn set_option(&self, option: LiveOption) -> Result<(), Error> {
+        let mut core = self.core.lock();
+        core.set_option(option)?;
+        (self.nodrop).store(core.options.xpub_nodrop, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the next prefetched message, unless the buffer is empty or stale.

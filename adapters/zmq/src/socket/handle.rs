@@ -136,7 +136,7 @@ impl SocketHandle {
     }
 
     pub(crate) fn set_option(&self, option: LiveOption) -> Result<(), Error> {
-        self.core().set_option(option)
+        self.shared.set_option(option)
     }
 
     fn linger_phase(&self) -> EndpointPhase {
