@@ -37,6 +37,9 @@ use crate::zmtp::{
 const FIRST_READ_BYTES: usize = 1000;
 /// Maximum number of messages decoded before the socket's lock is taken.
 const DECODE_BATCH: usize = 512;
+/// The reader yields after this many bytes, so that the application receives large messages while
+/// they are in the cache, and the allocator reuses their memory instead of mapping more.
+const READ_BYTES_PER_YIELD: usize = 256 * 1024;
 
 /// A connection before its handshake.
 #[derive(Debug)]
@@ -431,13 +434,21 @@ impl Reader<'_> {
         let mut batch = VecDeque::new();
         let max_size = self.shared.options.read_bytes;
         let mut size = FIRST_READ_BYTES.min(max_size);
+        let mut since_yield = 0;
         loop {
             if let Err(violation) = self.decode(&mut decoder, &mut buffer, &mut batch).await {
                 return StopReason::Violation(violation);
             }
+            if since_yield >= READ_BYTES_PER_YIELD {
+                since_yield = 0;
+                tokio::task::yield_now().await;
+            }
             match self.read_into(&mut buffer, &mut size, max_size).await {
                 Ok(0) => return StopReason::Eof,
-                Ok(_) => self.heartbeat.record_activity(),
+                Ok(count) => {
+                    since_yield += count;
+                    self.heartbeat.record_activity();
+                }
                 Err(_) => return StopReason::Io,
             }
         }
@@ -483,6 +494,7 @@ impl Reader<'_> {
         batch: &mut VecDeque<Frames>,
     ) -> Result<(), Violation> {
         loop {
+            decoder.decode_short(buffer, batch, DECODE_BATCH - 1);
             let unknown = decoder.unknown_commands();
             let incoming = decoder.decode(buffer);
             if decoder.unknown_commands() != unknown {

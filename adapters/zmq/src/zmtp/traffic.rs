@@ -1,6 +1,8 @@
 //! Decodes and encodes the traffic after the handshake: messages and commands, optionally encrypted
 //! with CURVE.
 
+use std::collections::VecDeque;
+
 use bytes::{Buf, Bytes, BytesMut};
 use smart_default::SmartDefault;
 
@@ -125,6 +127,33 @@ impl TrafficDecoder {
         }
     }
 
+    /// Moves the leading messages of `buffer` that are one complete frame with a short header to
+    /// `batch`, until it has `max`. [`decode`](Self::decode) returns the same messages, but more
+    /// slowly.
+    pub fn decode_short(&self, buffer: &mut BytesMut, batch: &mut VecDeque<Frames>, max: usize) {
+        if self.decryptor.is_some() || !self.partial.is_empty() || self.skip_bytes > 0 {
+            return;
+        }
+        let mut rest = &buffer[..];
+        for _ in batch.len()..max {
+            match split_short(rest) {
+                Some((body, after)) if self.check_size(body.len() as u64).is_ok() => rest = after,
+                _ => break,
+            }
+        }
+        if rest.len() == buffer.len() {
+            return;
+        }
+        let messages = buffer
+            .split_to(buffer.len().saturating_sub(rest.len()))
+            .freeze();
+        let mut rest = &messages[..];
+        while let Some((body, after)) = split_short(rest) {
+            batch.push_back(Frames::one(messages.slice_ref(body)));
+            rest = after;
+        }
+    }
+
     fn next_frame(
         &mut self,
         buffer: &mut BytesMut,
@@ -204,6 +233,14 @@ impl TrafficDecoder {
         let mut frames = std::mem::take(&mut self.partial);
         frames.push(body);
         Ok(Some(Frames::many(frames)))
+    }
+}
+
+/// Returns the body of a leading frame that has no flags, and the bytes after it.
+fn split_short(input: &[u8]) -> Option<(&[u8], &[u8])> {
+    match input {
+        [0, size, rest @ ..] => rest.split_at_checked(usize::from(*size)),
+        _ => None,
     }
 }
 
@@ -382,5 +419,42 @@ mod tests {
             decode_all(MessageLimits::default(), &one.repeat(1001)),
             Err(Violation::TooManyUnknownCommands { max: 1000 })
         );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn short_messages_decode_alike_on_both_paths(
+            frames in proptest::collection::vec((proptest::bool::weighted(0.2), 0..300_usize), 0..40),
+            read_bytes in 1..2000_usize,
+            max_message_bytes in 100..400_u64,
+            truncates: bool,
+        ) {
+            let mut wire = BytesMut::new();
+            for (more, size) in frames {
+                // A body of zeros looks like empty messages to a decoder that has lost its place.
+                frame::encode(FrameFlags { more, command: false }, &vec![0; size], &mut wire);
+            }
+            let decode = |max_short: usize| {
+                let limits = MessageLimits { max_message_bytes, max_frames: 2 };
+                let mut decoder = TrafficDecoder::new(limits, None);
+                decoder.truncate_oversized = truncates;
+                let (mut buffer, mut batch) = (BytesMut::new(), VecDeque::new());
+                for chunk in wire.chunks(read_bytes) {
+                    buffer.extend_from_slice(chunk);
+                    loop {
+                        let max = batch.len().saturating_add(max_short);
+                        decoder.decode_short(&mut buffer, &mut batch, max);
+                        assert!(batch.len() <= max);
+                        match decoder.decode(&mut buffer) {
+                            Ok(Some(Incoming::Message(frames))) => batch.push_back(frames),
+                            Ok(_) => break,
+                            Err(violation) => return (batch, Some(violation)),
+                        }
+                    }
+                }
+                (batch, None)
+            };
+            proptest::prop_assert_eq!(decode(3), decode(0));
+        }
     }
 }
