@@ -1,4 +1,4 @@
-//! The latency, reload, startup and idle memory cases of the gateway benchmark.
+//! The latency, reload and startup cases of the gateway benchmark.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,8 +21,6 @@ use crate::harness::BenchResult;
 
 /// Background messages per millisecond.
 const BACKGROUND_PER_MILLI: usize = 10;
-/// Time to wait before reading a process's memory.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends one message at a time and waits for it to arrive.
@@ -171,21 +169,6 @@ async fn wait_for_metric(admin: SocketAddr, line: &str) -> BenchResult {
         }
         sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// Returns the resident memory of an idle process in MiB.
-pub(crate) async fn idle_memory(use_gateway: bool) -> BenchResult<f64> {
-    let bytes = if use_gateway {
-        let gateway = Gateway::start("").await;
-        sleep(SETTLE_TIME).await;
-        gateway.process.resident_bytes()
-    } else {
-        let broker = mosquitto::start("").await;
-        sleep(SETTLE_TIME).await;
-        broker.process.resident_bytes()
-    };
-    let bytes = bytes?;
-    Ok(bytes as f64 / f64::from(1 << 20))
 }
 
 /// Returns the milliseconds from process start until a client can connect.

@@ -28,6 +28,7 @@ mod client;
 mod publisher;
 
 mod http;
+mod idle;
 mod latency;
 mod plan;
 mod throughput;

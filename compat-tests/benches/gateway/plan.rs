@@ -4,7 +4,7 @@ use weida_compat_tests::figures::{BenchTarget, Better};
 
 use super::harness::{self, Contender, Options};
 use super::publisher::PAYLOAD_BYTES;
-use super::{http, latency, peers, throughput};
+use super::{http, idle, latency, peers, throughput};
 use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
@@ -26,7 +26,7 @@ pub(crate) enum Workload {
     Latency { quantile: f64 },
     /// Messages acknowledged while the destination is down.
     Spill,
-    /// Memory of an idle process.
+    /// Memory of an idle process that forwards its MQTT clients' messages to a broker.
     IdleMemory,
     /// Time from process start until clients can connect.
     StartupTime,
@@ -98,7 +98,7 @@ pub(crate) const CASES: &[Case] = &[
         "messages/s",
         Better::Higher,
         "a bare hyper client",
-        Some(0.7),
+        Some(0.85),
         Workload::ToHttp { connections: 32 },
     ),
     case(
@@ -142,11 +142,11 @@ pub(crate) const CASES: &[Case] = &[
         Workload::Spill,
     ),
     case(
-        "memory of an idle process",
+        "memory of an idle process with one MQTT bridge",
         "MiB",
         Better::Lower,
-        MOSQUITTO,
-        None,
+        "Mosquitto's bridge",
+        Some(1.5),
         Workload::IdleMemory,
     ),
     case(
@@ -194,7 +194,7 @@ pub(crate) async fn run(
         Workload::ToHttp { connections } => http::rate(use_gateway, length, connections).await,
         Workload::Latency { quantile } => latency::latency(use_gateway, length, quantile).await,
         Workload::Spill => throughput::spill(use_gateway, length).await,
-        Workload::IdleMemory => latency::idle_memory(use_gateway).await,
+        Workload::IdleMemory => idle::memory(use_gateway).await,
         Workload::StartupTime => latency::startup_time(use_gateway).await,
         Workload::Reload => latency::reload(use_gateway, length).await,
     }

@@ -59,7 +59,8 @@ to = {{ broker = "b", qos = {qos} }}
     .await
 }
 
-async fn start_forwarder(use_gateway: bool, broker: SocketAddr, qos: u8) -> Forwarder {
+/// Starts a gateway or a Mosquitto that forwards `cmd/#` to `broker`.
+pub(crate) async fn start_forwarder(use_gateway: bool, broker: SocketAddr, qos: u8) -> Forwarder {
     if use_gateway {
         let gateway = gateway_to(broker, qos).await;
         return Forwarder {

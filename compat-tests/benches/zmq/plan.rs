@@ -80,14 +80,14 @@ pub(crate) const CASES: &[Case] = &[
         "PUSH to PULL, 64 KiB",
         MESSAGES,
         ZEROMQ,
-        (1.0, None),
+        (1.0, Some(1.0)),
         push(false, 64 * 1024),
     ),
     case(
         "PUB to 8 SUB, 64 B",
         ("deliveries/s", Better::Higher),
         None,
-        (1.0, None),
+        (1.2, None),
         Workload::Tcp {
             binds: Role::Pub,
             connects: Role::Sub,
