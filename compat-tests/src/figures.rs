@@ -1,4 +1,5 @@
-//! Benchmark results, their targets, and the generator of `docs/benchmarks.md`.
+//! Benchmark results, their targets, and the generators of `docs/benchmarks.md` and of the
+//! README's table.
 
 use std::borrow::Cow;
 
@@ -6,9 +7,56 @@ use serde::{Deserialize, Serialize};
 
 mod page;
 mod plot;
+mod readme;
 
 pub use page::page;
 pub use plot::{PlotError, plots};
+pub use readme::readme;
+
+/// The benchmarks, in the order of the report.
+pub const BENCHMARKS: [&str; 7] = [
+    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster",
+];
+
+/// The reason why results cannot be published.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReportError {
+    /// The results are not from a commit, or the tree had uncommitted changes.
+    #[error("`{0}` was not measured on a clean tree; commit, and run `compat-tests/bench all`")]
+    Dirty(String),
+    /// Two results, each given as a benchmark and its commit, are from different commits.
+    #[error("the results are from different commits ({0}, {1}); run `compat-tests/bench all`")]
+    DifferentCommits(String, String),
+    /// A case that the README's table shows has no result.
+    #[error("the README shows the case {0:?}, which has no result; correct `HEADLINES`")]
+    MissingCase(&'static str),
+    /// The README has no table to replace.
+    #[error("the README has no table whose first column is `Workload`")]
+    MissingTable,
+}
+
+/// Checks that all results were measured on the same commit, without uncommitted changes.
+///
+/// # Errors
+/// Returns [`ReportError::Dirty`] or [`ReportError::DifferentCommits`].
+pub fn check_commit(benchmarks: &[(&str, Vec<Figure>)]) -> Result<(), ReportError> {
+    let mut first = None;
+    for (name, figures) in benchmarks {
+        for Figure { commit, .. } in figures {
+            if commit.is_empty() || commit.ends_with('+') {
+                return Err(ReportError::Dirty((*name).to_owned()));
+            }
+            let (first_name, first_commit) = *first.get_or_insert((name, commit));
+            if commit != first_commit {
+                return Err(ReportError::DifferentCommits(
+                    format!("`{first_name}`: {first_commit}"),
+                    format!("`{name}`: {commit}"),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
 
 /// The fraction by which a result may miss its target and still count as met. Runs on one machine
 /// vary by that much.
@@ -214,6 +262,14 @@ impl std::fmt::Display for Figure {
 }
 
 impl Better {
+    /// Returns the sign in front of a target.
+    const fn sign(self) -> char {
+        match self {
+            Self::Higher => '≥',
+            Self::Lower => '≤',
+        }
+    }
+
     /// Returns whether `actual` meets `target`, within [`TOLERANCE`].
     #[must_use]
     pub fn meets_target(self, actual: f64, target: f64) -> bool {

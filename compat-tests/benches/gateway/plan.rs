@@ -137,7 +137,7 @@ pub(crate) const CASES: &[Case] = &[
         "spooling to disk, QoS 1",
         "messages/s",
         Better::Higher,
-        MOSQUITTO,
+        "Mosquitto's in-memory queue",
         None,
         Workload::Spill,
     ),

@@ -139,9 +139,13 @@ pub(crate) async fn run<W>(
         let result = sample(case, contender).await;
         result.map_err(|error| format!("{}, {}: {error}", case.name, contender.as_str()).into())
     };
-    let (mut figures, mut ran) = (Vec::new(), false);
-    for case in cases.iter().filter(is_selected) {
-        ran = true;
+    let selected: Vec<_> = cases.iter().filter(is_selected).collect();
+    if selected.is_empty() {
+        return Err("no case has that name".into());
+    }
+    let mut figures = Vec::new();
+    for (index, case) in selected.iter().enumerate() {
+        println!("case {} of {}: {}", index + 1, selected.len(), case.name);
         if let Some(contender) = options.only {
             if let Some(sample) = take_sample(case, contender).await? {
                 println!(
@@ -172,9 +176,6 @@ pub(crate) async fn run<W>(
         };
         println!("{figure}");
         figures.push(figure);
-    }
-    if !ran {
-        return Err("no case has that name".into());
     }
     if let Some(path) = &options.json {
         let text = serde_json::to_string_pretty(&figures)?;

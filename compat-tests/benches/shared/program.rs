@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-/// Returns the container image's binary if `compat-tests/bench` built it, or else the one in the
-/// target directory.
+/// Returns the released binary if `compat-tests/bench` built it, or else the one in the target
+/// directory.
 pub(crate) fn gateway() -> PathBuf {
     match std::env::var_os("WEIDA_IMAGE_CONTEXT") {
         Some(context) => PathBuf::from(context).join("image/weida-gateway"),

@@ -1,5 +1,5 @@
-//! `figures DOCS NAME=FILE...`: generates `benchmarks.md` and its charts from the JSON results of
-//! the benchmarks.
+//! `figures REPOSITORY RESULTS`: generates `docs/benchmarks.md`, its charts and the README's table
+//! from the folder with the JSON results of all benchmarks.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -10,15 +10,15 @@ use std::error::Error;
 use std::path::Path;
 use std::process::ExitCode;
 
-use weida_compat_tests::figures::{Figure, page, plots};
+use weida_compat_tests::figures::{BENCHMARKS, Figure, check_commit, page, plots, readme};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [docs, benchmarks @ ..] = arguments.as_slice() else {
-        eprintln!("usage: figures DOCS NAME=FILE...");
+    let [root, results] = arguments.as_slice() else {
+        eprintln!("usage: figures REPOSITORY RESULTS");
         return ExitCode::from(2);
     };
-    match write(Path::new(docs), benchmarks) {
+    match write(Path::new(root), Path::new(results)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("figures: {error}");
@@ -27,25 +27,28 @@ fn main() -> ExitCode {
     }
 }
 
-fn write(docs: &Path, benchmarks: &[String]) -> Result<(), Box<dyn Error>> {
-    let charts = docs.join("benchmarks");
-    std::fs::create_dir_all(&charts)?;
-    let mut sections = Vec::new();
-    for benchmark in benchmarks {
-        let (name, file) = benchmark
-            .split_once('=')
-            .ok_or_else(|| format!("{benchmark} is not NAME=FILE"))?;
-        let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
+fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
+    let mut benchmarks = Vec::new();
+    for name in BENCHMARKS {
+        let file = results.join(format!("{name}.json"));
+        let unreadable = |error: &dyn Error| {
+            let file = file.display();
+            format!("cannot read {file}: {error}; run `compat-tests/bench {name}`")
+        };
+        let text = std::fs::read_to_string(&file).map_err(|error| unreadable(&error))?;
         let figures: Vec<Figure> =
-            serde_json::from_str(&text).map_err(|error| format!("{file}: {error}"))?;
-        for (chart, svg) in plots(name, &figures)? {
-            std::fs::write(charts.join(chart), svg)?;
-        }
-        sections.push((name, figures));
+            serde_json::from_str(&text).map_err(|error| unreadable(&error))?;
+        benchmarks.push((name, figures));
     }
-    let written = docs.join("benchmarks.md");
-    let previous = std::fs::read_to_string(&written)?;
-    std::fs::write(&written, page(&previous, &sections))?;
-    println!("wrote {}", written.display());
+    check_commit(&benchmarks)?;
+    let previous = std::fs::read_to_string(root.join("README.md"))?;
+    std::fs::write(root.join("README.md"), readme(&previous, &benchmarks)?)?;
+    std::fs::write(root.join("docs/benchmarks.md"), page(&benchmarks))?;
+    for (name, figures) in &benchmarks {
+        for (chart, svg) in plots(name, figures)? {
+            std::fs::write(root.join("docs/benchmarks").join(chart), svg)?;
+        }
+    }
+    println!("wrote docs/benchmarks.md, its charts and the table in README.md");
     Ok(())
 }

@@ -2,25 +2,14 @@
 
 use std::fmt::Write as _;
 
-use super::{BenchTarget, Better, Figure, Ratio, Role, Verdict, format_amount, median};
+use super::{BenchTarget, Figure, Ratio, Role, Verdict, format_amount, median};
 
-/// The sections of the page, in order.
-const SECTIONS: [&str; 7] = [
-    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster",
-];
-
-/// Returns the page with the figures of `benchmarks`. Other sections are copied from `previous`.
+/// Returns the page, with one section for each of `benchmarks`.
 #[must_use]
-pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
+pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
-    for name in SECTIONS {
-        if let Some((_, figures)) = benchmarks.iter().find(|(measured, _)| *measured == name) {
-            section(&mut page, name, figures);
-        } else if let Some(start) = previous.find(&format!("\n## {name}\n")) {
-            let rest = &previous[start..];
-            let end = rest[1..].find("\n## ").map_or(rest.len(), |end| end + 1);
-            page.push_str(&rest[..end]);
-        }
+    for (name, figures) in benchmarks {
+        section(&mut page, name, figures);
     }
     page
 }
@@ -38,12 +27,12 @@ the absolute results. The lowest and highest per-round ratios follow in parenthe
 Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
 met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
 
-The `mqtt` and `amqp` benchmarks measure the static binary of the container image, which is built
-with LTO. The others measure the gateway from `cargo build --release`.
+All results are from one commit. The gateway is the released binary, which is static and built with
+LTO. The libraries are built with `cargo bench`.
 
-To run a benchmark, pass its heading to `compat-tests/bench`, as in `compat-tests/bench mqtt`. Add
-`--case NAME` to run one row. `compat-tests/bench report` updates this page from the last full run
-of each benchmark. The [benchmark notes](benchmarks-notes.md) explain the missed targets.
+`compat-tests/bench all` measures everything, and writes this page and the README's table. To run one
+benchmark, pass its heading, as in `compat-tests/bench mqtt`. Add `--case NAME` to run one row. The
+[benchmark notes](benchmarks-notes.md) explain the missed targets.
 ";
 
 const RUNTIME: &str = "
@@ -177,10 +166,7 @@ fn format_target(figure: &Figure) -> String {
         of_third,
         at_most,
     } = figure.aim;
-    let sign = match figure.better {
-        Better::Higher => '≥',
-        Better::Lower => '≤',
-    };
+    let sign = figure.better.sign();
     let third = third_role(figure).label();
     let parts = [
         ratio.map(|ratio| format!("{sign} {ratio} x reference")),

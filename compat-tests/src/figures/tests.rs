@@ -1,4 +1,4 @@
-//! Tests of benchmark verdicts, the page and the charts.
+//! Tests of benchmark verdicts, the page, the README's table and the charts.
 
 use super::*;
 
@@ -112,7 +112,7 @@ fn page_shows_missed_targets_and_the_machine() {
         at_most: None,
     };
     let missed = figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]));
-    let page = page("", &[("runtime", vec![missed])]);
+    let page = page(&[("runtime", vec![missed])]);
     assert!(page.contains("| push 64 B |"), "{page}");
     assert!(page.contains("missed"), "{page}");
     for word in ["2 x a processor", "0123abc", "80 % (80 to 80)"] {
@@ -121,20 +121,95 @@ fn page_shows_missed_targets_and_the_machine() {
 }
 
 #[test]
-fn sections_that_were_not_measured_are_kept() {
-    let measured = |name, ours| {
-        let samples = samples(&[ours], &[40.0], &[]);
-        (
-            name,
-            vec![figure(Better::Higher, BenchTarget::default(), samples)],
-        )
+fn report_needs_one_clean_commit() {
+    let check = |commits: [&str; 3]| {
+        let [first, second, third] = commits.map(|commit| Figure {
+            commit: commit.to_owned(),
+            ..figure(Better::Higher, BenchTarget::default(), Samples::default())
+        });
+        check_commit(&[("mqtt", vec![first]), ("zmq", vec![second, third])])
     };
-    let [runtime, amqp] = [measured("runtime", 10.0), measured("amqp", 20.0)];
-    let previous = page("", &[runtime.clone(), measured("mqtt", 30.0), amqp.clone()]);
+    assert_eq!(check(["a", "a", "a"]), Ok(()));
+    let different = ReportError::DifferentCommits("`mqtt`: a".into(), "`zmq`: b".into());
+    assert_eq!(check(["a", "a", "b"]), Err(different));
+    assert_eq!(check(["a+"; 3]), Err(ReportError::Dirty("mqtt".into())));
+    assert_eq!(check(["a", "", "a"]), Err(ReportError::Dirty("zmq".into())));
+}
+
+/// Returns a result for each case that the README always shows.
+fn headlines(better: Better, ours: &[f64]) -> Vec<(&'static str, Vec<Figure>)> {
+    let result = |(benchmark, case): (&'static str, &str)| {
+        let rounds = samples(ours, &[100.0; 3], &[]);
+        let mut figure = figure(better, BenchTarget::default(), rounds);
+        figure.name = case.to_owned();
+        (benchmark, vec![figure])
+    };
+    readme::HEADLINES.map(result).into()
+}
+
+const README: &str = "Before\n\n| Workload | Old |\n| --- | --- |\n| old | 1 |\n\nAfter\n";
+
+#[test]
+fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
+    for (better, ours, expected) in [
+        (Better::Higher, [84.0, 109.0, 161.0], "no clear difference"),
+        (Better::Higher, [101.0, 109.0, 161.0], "1.09 (better)"),
+        (Better::Lower, [101.0, 109.0, 161.0], "1.09 (worse)"),
+        (Better::Lower, [65.0, 85.0, 90.0], "0.85 (better)"),
+    ] {
+        let text = readme(README, &headlines(better, &ours)).unwrap();
+        let row = format!("| published | {expected} | none |\n");
+        let rows = text.matches(&row).count();
+        assert_eq!(rows, readme::HEADLINES.len(), "{text}");
+        assert!(text.starts_with("Before\n\n| Workload | This"), "{text}");
+        assert!(text.ends_with("|\n\nAfter\n"), "{text}");
+        assert!(!text.contains("old"), "{text}");
+    }
+}
+
+#[test]
+fn readme_shows_every_missed_target() {
+    let mut results = headlines(Better::Higher, &[200.0; 3]);
+    let case = |ratio, of_third, at_most| {
+        let target = BenchTarget {
+            ratio,
+            of_third,
+            at_most,
+        };
+        figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]))
+    };
+    let cases = vec![
+        case(Some(2.0), Some(0.8), Some(80.0)),
+        case(Some(3.0), None, None),
+        case(Some(2.0), Some(0.9), None),
+        case(None, None, Some(50.0)),
+    ];
+    results.push(("runtime", cases));
+    let text = readme(README, &results).unwrap();
+    let row = |line| str::strip_prefix(line, "| Runtime: push 64 B | 80.0 messages/s | ");
     assert_eq!(
-        page(&previous, &[measured("mqtt", 50.0)]),
-        page("", &[runtime, measured("mqtt", 50.0), amqp])
+        Vec::from_iter(text.lines().filter_map(row)),
+        [
+            "published | 2.00 (better) | ≥ 3: **missed** |",
+            "raw QUIC | 0.80 (worse) | ≥ 0.9: **missed** |",
+            "published | 2.00 (better) | ≤ 50 messages/s: **missed** |",
+        ]
     );
+}
+
+/// Otherwise the report would fail after all benchmarks have run.
+#[test]
+fn readme_has_a_table_and_its_headlines_are_cases() {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
+    let results = headlines(Better::Higher, &[1.0]);
+    readme(&read("../README.md"), &results).unwrap();
+    for (benchmark, case) in readme::HEADLINES {
+        let plan = read(&format!("benches/{benchmark}/plan.rs"));
+        assert!(plan.contains(&format!("{case:?}")), "{benchmark}: {case}");
+    }
+    let missing = ReportError::MissingCase(readme::HEADLINES[0].1);
+    assert_eq!(readme(README, &results[1..]), Err(missing));
 }
 
 #[test]
