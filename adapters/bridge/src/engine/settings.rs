@@ -128,7 +128,7 @@ pub struct RequestSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Overflow {
-    /// The message waits at the source.
+    /// The message stays queued at the source.
     Block,
     /// The message is rejected.
     Reject,
@@ -157,7 +157,7 @@ pub enum Ordering {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unroutable {
-    /// The message waits for a subscriber.
+    /// The message stays queued until there is a subscriber.
     Retry,
     /// The message is dead-lettered.
     DeadLetter,

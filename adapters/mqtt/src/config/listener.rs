@@ -105,7 +105,7 @@ pub struct ListenerMqtt {
     /// How long a client may read nothing while data waits for it.
     #[default(Time::new(30 * SECOND))]
     pub write_stall: Time<100, HOUR>,
-    /// The total size of the QoS 0 messages that wait for one client. The oldest are dropped first.
+    /// The total size of the QoS 0 messages queued for one client. The oldest are dropped first.
     #[default(Size::new(16 * MIB))]
     pub write_buffer: Size<{ 4 * KIB }, GIB>,
     /// Withholds the retained messages whose publishers were removed or may no longer retain them.

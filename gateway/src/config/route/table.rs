@@ -146,10 +146,10 @@ pub struct Protobuf {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Buffer {
-    /// Maximum number of buffered messages. The default is 4096, or more for a source without
+    /// Maximum number of queued messages. The default is 4096, or more for a source without
     /// backpressure.
     pub messages: Option<Count<1, 1_000_000>>,
-    /// Maximum total size of the buffered messages. The default is 16 MiB, or more for a source
+    /// Maximum total size of the queued messages. The default is 16 MiB, or more for a source
     /// without backpressure.
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
 }
