@@ -15,7 +15,7 @@ use crate::broker::Broker;
 use crate::deployment::{Deployment, Link};
 use crate::flow::{MessageSeries, parse, summarize};
 use crate::harness::is_long;
-use crate::pairs::EditableRoutes;
+use crate::pairs::{EditableRoutes, flow_name};
 
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.
 const RECOVERY: Duration = Duration::from_secs(90);
@@ -38,6 +38,8 @@ pub(crate) enum Fault {
     Reload,
     /// Reloads after editing the routes.
     Edit,
+    /// Reloads after giving some routes names that they have not had before.
+    Rename,
     /// Stops a gateway with this signal, edits its routes and restarts it.
     Restart(Signal),
     /// Kills a gateway, edits its routes and starts it again, all while some links are silent and
@@ -92,57 +94,71 @@ pub(crate) async fn run(
     seed: u64,
     rounds: usize,
 ) -> TestResult<String> {
-    let mut driver = Driver {
-        deployment,
-        routes,
-        rng: StdRng::seed_from_u64(seed),
-        history: Vec::new(),
-        started: Instant::now(),
-        lost_connections: false,
-    };
-    let result = driver
-        .run(if is_long() { rounds * 10 } else { rounds })
-        .await;
-    let flows = driver.deployment.flows.all();
-    let Err(error) = result else {
-        let messages: u64 = flows.iter().map(|flow| flow.record().acknowledged).sum();
-        let (faults, flows) = (driver.history.len(), flows.len());
-        return Ok(format!(
-            "seed {seed}: {faults} faults, {messages} messages in {flows} flows"
-        ));
-    };
-    for gateway in &mut driver.deployment.gateways {
-        if let Ok(status) = gateway.api("GET", "status").await {
-            gateway.write_file("status.json", &format!("{status:#}"));
-        }
-        gateway.save_log();
-    }
-    let dir = &mut driver.deployment.dir;
-    dir.disable_cleanup(true);
-    let mut arrivals = String::new();
-    for flow in flows {
-        arrivals += &format!("{} {:?}\n", flow.name, flow.record().arrivals);
-    }
-    std::fs::write(dir.path().join("arrivals.txt"), arrivals).unwrap();
-    Err(format!(
-        "{error}\nfaults:\n{}\nlogs: {}\nreplay with WEIDA_SEED={seed}",
-        driver.history.join("\n"),
-        dir.path().display(),
-    )
-    .into())
+    let mut driver = Driver::new(deployment, routes, seed);
+    let rounds = if is_long() { rounds * 10 } else { rounds };
+    let result = driver.run(rounds).await;
+    driver.conclude(result).await
 }
 
-struct Driver {
-    deployment: Deployment,
-    routes: Option<EditableRoutes>,
-    rng: StdRng,
-    history: Vec<String>,
+pub(crate) struct Driver {
+    pub(crate) deployment: Deployment,
+    pub(crate) routes: Option<EditableRoutes>,
+    seed: u64,
+    pub(crate) rng: StdRng,
+    pub(crate) history: Vec<String>,
     started: Instant,
-    lost_connections: bool,
+    pub(crate) lost_connections: bool,
+    /// Whether some outages outlast every default timer.
+    pub(crate) has_long_outages: bool,
 }
 
 impl Driver {
-    async fn run(&mut self, rounds: usize) -> TestResult {
+    pub(crate) fn new(deployment: Deployment, routes: Option<EditableRoutes>, seed: u64) -> Self {
+        Self {
+            deployment,
+            routes,
+            seed,
+            rng: StdRng::seed_from_u64(seed),
+            history: Vec::new(),
+            started: Instant::now(),
+            lost_connections: false,
+            has_long_outages: is_long(),
+        }
+    }
+
+    /// Returns a summary of a run, or a report of its failure. A failure keeps the logs.
+    pub(crate) async fn conclude(&mut self, result: TestResult) -> TestResult<String> {
+        let (flows, seed) = (self.deployment.flows.all(), self.seed);
+        let Err(error) = result else {
+            let messages: u64 = flows.iter().map(|flow| flow.record().acknowledged).sum();
+            let (faults, flows) = (self.history.len(), flows.len());
+            return Ok(format!(
+                "seed {seed}: {faults} faults, {messages} messages in {flows} flows"
+            ));
+        };
+        for gateway in &mut self.deployment.gateways {
+            if let Ok(status) = gateway.api("GET", "status").await {
+                gateway.write_file("status.json", &format!("{status:#}"));
+            }
+            gateway.save_log();
+        }
+        let dir = &mut self.deployment.dir;
+        dir.disable_cleanup(true);
+        let mut arrivals = String::new();
+        for flow in flows {
+            arrivals += &format!("{} {:?}\n", flow.name, flow.record().arrivals);
+        }
+        std::fs::write(dir.path().join("arrivals.txt"), arrivals).unwrap();
+        Err(format!(
+            "{error}\nfaults:\n{}\nlogs: {}\nreplay with WEIDA_SEED={seed}",
+            self.history.join("\n"),
+            dir.path().display(),
+        )
+        .into())
+    }
+
+    /// Starts the gateways, and waits until every flow has delivered a message.
+    pub(crate) async fn start(&mut self) -> TestResult {
         for gateway in self.deployment.gateways.iter_mut().rev() {
             gateway.start().await?;
         }
@@ -152,6 +168,11 @@ impl Driver {
             let mut record = flow.record();
             record.first_checked = record.acknowledged;
         }
+        Ok(())
+    }
+
+    async fn run(&mut self, rounds: usize) -> TestResult {
+        self.start().await?;
         let own_faults = self.deployment.faults.take();
         if own_faults.is_none() {
             self.inject_all(NON_DISRUPTIVE.repeat(rounds.div_ceil(2)))
@@ -174,6 +195,11 @@ impl Driver {
             }
             self.deployment.links["hub"].set_silent(false);
         }
+        self.finish().await
+    }
+
+    /// Restores the removed routes, checks all messages, and stops the gateways.
+    pub(crate) async fn finish(&mut self) -> TestResult {
         if let Some(routes) = &mut self.routes {
             routes.restore_removed();
             self.deployment.gateways[0].configure(&routes.config());
@@ -196,7 +222,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn inject(&mut self, fault: Fault) -> TestResult {
+    pub(crate) async fn inject(&mut self, fault: Fault) -> TestResult {
         // The first gateway has the routes under test, so it gets most faults.
         let last = self.deployment.gateways.len() - 1;
         let index = if self.rng.random_ratio(1, 4) { last } else { 0 };
@@ -204,8 +230,8 @@ impl Driver {
         let links = self.choose(self.deployment.links.keys().cloned().collect(), 0.4);
         let consumers = self.choose(self.deployment.presence.keys().cloned().collect(), 0.5);
         let short_delay = self.random_millis(300..1500);
-        // With `WEIDA_LONG`, some outages outlast every default timer.
-        let outage = match is_long() && self.lost_connections && self.rng.random_ratio(1, 8) {
+        let may_be_long = self.has_long_outages && self.lost_connections;
+        let outage = match may_be_long && self.rng.random_ratio(1, 8) {
             true => self.random_millis(70_000..150_000),
             false => short_delay,
         };
@@ -221,7 +247,8 @@ impl Driver {
                         .api("POST", &format!("routes/{route}:pause"))
                         .await?;
                 }
-                self.outage(&routes, outage).await?;
+                let flows = Vec::from_iter(routes.iter().map(|route| flow_name(route).to_owned()));
+                self.outage(&flows, outage).await?;
                 for route in &routes {
                     gateway
                         .api("POST", &format!("routes/{route}:resume"))
@@ -247,6 +274,13 @@ impl Driver {
             Fault::Edit => {
                 self.log_fault(fault, "");
                 self.edit_routes();
+                self.deployment.gateways[0].reload().await?;
+            }
+            Fault::Rename => {
+                let routes = self.routes.as_mut().ok_or("the routes are not editable")?;
+                let renamed = routes.rename(&mut self.rng);
+                self.deployment.gateways[0].configure(&routes.config());
+                self.log_fault(fault, &renamed);
                 self.deployment.gateways[0].reload().await?;
             }
             Fault::Restart(signal) => {
@@ -352,7 +386,7 @@ impl Driver {
         }
     }
 
-    fn random_millis(&mut self, range: std::ops::Range<u64>) -> Duration {
+    pub(crate) fn random_millis(&mut self, range: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.rng.random_range(range))
     }
 
@@ -413,7 +447,7 @@ impl Driver {
     }
 
     /// Checks all messages that have been acknowledged so far. The producers keep running.
-    async fn verify(&self) -> TestResult {
+    pub(crate) async fn verify(&self) -> TestResult {
         let flows = self.deployment.flows.all();
         let ends: Vec<_> = flows
             .iter()

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 /// The delivery guarantee of a flow's route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +22,10 @@ pub(crate) struct MessageSeries {
     pub(crate) ordered: bool,
     /// The route, the source and the destination. If empty, the flow depends on everything.
     pub(crate) path: Vec<String>,
+    /// The average time between two bursts of the producer.
+    pub(crate) interval: Duration,
+    /// The length to which each number is padded with zeros.
+    pub(crate) digits: usize,
     record: Mutex<FlowRecord>,
 }
 
@@ -43,6 +48,8 @@ impl MessageSeries {
             guarantee,
             ordered: true,
             path: Vec::new(),
+            interval: Duration::from_millis(700),
+            digits: 1,
             record: Mutex::default(),
         }
     }
@@ -64,7 +71,7 @@ impl MessageSeries {
     /// Returns the payloads of the first `count` unacknowledged messages.
     pub(crate) fn unacknowledged(&self, count: u64) -> Vec<String> {
         let first = self.record().acknowledged;
-        let payload = |number| format!("{} {number}", self.name);
+        let payload = |number| format!("{} {number:01$}", self.name, self.digits);
         (first..first + count).map(payload).collect()
     }
 

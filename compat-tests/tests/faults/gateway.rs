@@ -71,6 +71,10 @@ impl Gateway {
         Ok(())
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.as_ref().unwrap().pid()
+    }
+
     pub(crate) fn signal(&mut self, signal: Signal) -> TestResult {
         let sent = self.process.as_mut().unwrap().signal(signal);
         sent.map_err(|error| format!("{}: {error}", self.name).into())

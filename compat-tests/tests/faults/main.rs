@@ -43,5 +43,6 @@ mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]
 #[path = "../amqp/rabbit.rs"]
 mod rabbit;
+mod soak;
 
 type TestResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use rand::Rng as _;
@@ -88,6 +89,33 @@ const DESTINATIONS: &[(&str, &str)] = &[
 /// They have a test of their own, so that neither test overloads a small machine.
 const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5", "kafka"];
 
+/// The routes of the soak test: each source and destination of the main test, and Kafka.
+const SOAK_ROUTES: &[&str] = &[
+    "listener-kafka-spill",
+    "kafka-session-block",
+    "mosquitto-nats-spill",
+    "mosquitto-rabbit-spare",
+    "nats-rabbit-block",
+    "rabbit-rabbit10-spill",
+    "rabbit10-webhook-block",
+    "post-hub-spill",
+    "feed-mosquitto-block",
+    "weida-receiver-spill",
+    "amqp10-queue-block",
+    "listener-peer-block",
+    "subject-zmq-block",
+    "zmq-subject-block",
+    "rabbit-clean-block",
+];
+
+/// The pairs that a test runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Selection {
+    Main,
+    FurtherBrokers,
+    Soak,
+}
+
 /// The sources and destinations that have no acknowledgements.
 const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
 
@@ -116,6 +144,8 @@ struct Route {
     spills: bool,
     has_wide_filter: bool,
     tuning: &'static str,
+    /// How often the route has been renamed. Its flow and its ends keep `name`.
+    renames: usize,
     /// Whether edits remove the route and add it again.
     is_removable: bool,
     is_removed: bool,
@@ -139,8 +169,12 @@ impl EditableRoutes {
             } else {
                 ""
             };
+            let suffix = match route.renames {
+                0 => String::new(),
+                number => format!("_{number}"),
+            };
             let table = format!(
-                "[[route]]\nname = 'NAME'\nfrom = {{ {from} }}\nto = {{ {to} }}\n\
+                "[[route]]\nname = 'NAME{suffix}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n\
                  {overflow}\n{tuning}\n"
             );
             config += &table.replace("NAME", name);
@@ -180,6 +214,22 @@ impl EditableRoutes {
         format!("({})", edits.join(", "))
     }
 
+    /// Renames about half of the routes, and returns their flows' names.
+    pub(crate) fn rename(&mut self, rng: &mut StdRng) -> String {
+        let mut renamed = Vec::new();
+        for route in &mut self.routes {
+            if !route.is_removed && rng.random_bool(0.5) {
+                route.renames += 1;
+                renamed.push(route.name.clone());
+            }
+        }
+        renamed.join(" ")
+    }
+
+    pub(crate) fn renames(&self) -> usize {
+        self.routes.iter().map(|route| route.renames).sum()
+    }
+
     pub(crate) fn is_removed(&self, name: &str) -> bool {
         let mut routes = self.routes.iter();
         routes.any(|route| route.is_removed && route.name == name)
@@ -190,6 +240,11 @@ impl EditableRoutes {
             route.is_removed = false;
         }
     }
+}
+
+/// Returns the name of a route's flow, which a rename does not change.
+pub(crate) fn flow_name(route: &str) -> &str {
+    route.split_once('_').map_or(route, |(flow, _)| flow)
 }
 
 impl Route {
@@ -239,14 +294,15 @@ fn is_selected(source: &str, destination: &str, further: bool) -> bool {
         && (is_long() || source == destination || source == "listener" || destination == "session")
 }
 
-fn all_routes(hub: &str, peer: &str, further: bool) -> Vec<Route> {
+fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
+    let further = selection == Selection::FurtherBrokers;
     let mut routes = Vec::new();
     for (source, from) in SOURCES {
         for (destination, to) in DESTINATIONS {
             if *source == "weida" && to.ends_with("'push'") {
                 continue;
             }
-            if !is_selected(source, destination, further) {
+            if selection != Selection::Soak && !is_selected(source, destination, further) {
                 continue;
             }
             let mut from = from.replace("HUB", hub);
@@ -263,6 +319,7 @@ fn all_routes(hub: &str, peer: &str, further: bool) -> Vec<Route> {
                 spills: kind == "spill",
                 has_wide_filter: false,
                 tuning: "",
+                renames: 0,
                 is_removable: kind == "spare",
                 is_removed: false,
             };
@@ -279,13 +336,17 @@ fn all_routes(hub: &str, peer: &str, further: bool) -> Vec<Route> {
             routes.push(first);
         }
     }
+    if selection == Selection::Soak {
+        routes.retain(|route| SOAK_ROUTES.contains(&&*route.name));
+        assert_eq!(routes.len(), SOAK_ROUTES.len());
+    }
     routes
 }
 
 /// Starts Artemis and Broker-J with the queues of their routes.
 async fn start_java_brokers() -> (Artemis, BrokerJ) {
     let queues = |broker: &str| {
-        let routes = all_routes("", "", true).into_iter();
+        let routes = all_routes("", "", Selection::FurtherBrokers).into_iter();
         let names = routes
             .filter(|route| route.source == broker)
             .map(|route| route.name);
@@ -311,13 +372,13 @@ async fn start_java_brokers() -> (Artemis, BrokerJ) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_pair_keeps_its_guarantees_under_faults() {
-    let summary = Box::pin(run_pairs(false, 2)).await;
+    let summary = Box::pin(run_pairs(Selection::Main, 2)).await;
     report("faults over every pair of source and destination", &summary);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn further_brokers_keep_the_guarantees_under_faults() {
-    let summary = Box::pin(run_pairs(true, 1)).await;
+    let summary = Box::pin(run_pairs(Selection::FurtherBrokers, 1)).await;
     report(
         "faults at Artemis, Broker-J, Kafka and RabbitMQ's MQTT plugin",
         &summary,
@@ -325,14 +386,44 @@ async fn further_brokers_keep_the_guarantees_under_faults() {
 }
 
 /// Runs all faults `rounds` times over the selected pairs, and returns a summary.
-async fn run_pairs(further: bool, rounds: usize) -> String {
+async fn run_pairs(selection: Selection, rounds: usize) -> String {
+    let pairs = Box::pin(deploy(selection)).await;
+    let result = driver::run(pairs.deployment, Some(pairs.routes), driver::seed(), rounds).await;
+    // They would print their logs if they were dropped by the panic.
+    drop(pairs.slow_brokers);
+    result.unwrap_or_else(|failure| panic!("{failure}"))
+}
+
+/// The running brokers and clients of some pairs, and their gateways, which have not started.
+pub(crate) struct Pairs {
+    pub(crate) deployment: Deployment,
+    pub(crate) routes: EditableRoutes,
+    /// The brokers that no fault restarts.
+    pub(crate) slow_brokers: BTreeMap<String, Broker>,
+    pub(crate) listeners: Listeners,
+}
+
+/// The listeners of the gateway under test.
+pub(crate) struct Listeners {
+    pub(crate) mqtt: SocketAddr,
+    pub(crate) http: SocketAddr,
+    pub(crate) amqp10: SocketAddr,
+    /// An address that a route of the soak test reads.
+    pub(crate) amqp10_address: String,
+    /// A path that a route of the soak test reads.
+    pub(crate) weida_url: String,
+}
+
+pub(crate) async fn deploy(selection: Selection) -> Pairs {
+    let further = selection == Selection::FurtherBrokers;
+    let has_kafka = selection != Selection::Main;
     let rabbit5 = free_address();
     let mqtt_plugin = format!("mqtt.listeners.tcp.1 = {rabbit5}");
     let (nats_server, rabbit_server, java_brokers, kafka) = tokio::join!(
         NatsServer::start(NatsVersion::Current),
         Rabbit::start_version_4_with(if further { &mqtt_plugin } else { "" }),
         OptionFuture::from(further.then(start_java_brokers)),
-        OptionFuture::from(further.then(|| Kafka::start(1))),
+        OptionFuture::from(has_kafka.then(|| Kafka::start(1))),
     );
     let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
     let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
@@ -369,7 +460,7 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
         kafka_client = Some(kafka.client);
     }
     // They take too long to restart unless `WEIDA_LONG` is set.
-    if is_long() {
+    if is_long() && selection != Selection::Soak {
         deployment.brokers.append(&mut slow_brokers);
     }
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
@@ -422,7 +513,7 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
          from = {{ weida = '/events' }}
          to = {{ weida = '/feed', pattern = 'subscriptions' }}"
     ));
-    let routes = all_routes(&hub_url, &peer_url, further);
+    let routes = all_routes(&hub_url, &peer_url, selection);
     let mut zmq_sources = String::new();
     for route in &routes {
         let name = &route.name;
@@ -460,7 +551,12 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
             }
             source => panic!("source {source} has no producer"),
         };
-        deployment.spawn_producer(route.flow(), producer);
+        let mut flow = route.flow();
+        if selection == Selection::Soak {
+            // A light load, which still fills several files of the store in an hour.
+            (flow.interval, flow.digits) = (Duration::from_millis(1500), 900);
+        }
+        deployment.spawn_producer(flow, producer);
         if route.destination == "receiver" {
             deployment
                 .spawn_gateway_consumer("receiver", Consumer::Link(amqp10, format!("out-{name}")));
@@ -514,9 +610,19 @@ async fn run_pairs(further: bool, rounds: usize) -> String {
         routes,
     };
     gateway.configure(&routes.config());
+    let key = &gateway.fingerprint;
+    let listeners = Listeners {
+        mqtt,
+        http: post,
+        amqp10,
+        amqp10_address: "in-amqp10-queue-block".to_owned(),
+        weida_url: format!("weida://{key}@{weida}/weida-receiver-spill"),
+    };
     deployment.gateways = vec![gateway, hub];
-    let result = driver::run(deployment, Some(routes), driver::seed(), rounds).await;
-    // They would print their logs if they were dropped by the panic.
-    drop(slow_brokers);
-    result.unwrap_or_else(|failure| panic!("{failure}"))
+    Pairs {
+        deployment,
+        routes,
+        slow_brokers,
+        listeners,
+    }
 }

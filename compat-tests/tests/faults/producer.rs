@@ -27,8 +27,8 @@ use crate::harness::TIMEOUT;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;
-/// The time between bursts.
-const INTERVAL: Duration = Duration::from_millis(700);
+/// How often an AMQP 0-9-1 client checks its connection.
+const STATUS_POLL: Duration = Duration::from_millis(700);
 /// A producer slows down when its consumer is this far behind, so that a slow machine can recover.
 const MAX_LAG: u64 = 150;
 
@@ -136,7 +136,7 @@ pub(crate) async fn next_burst(flow: &MessageSeries) -> Vec<String> {
         let record = flow.record();
         record.acknowledged > record.highest_arrival.unwrap_or(0) + MAX_LAG
     };
-    let interval = if is_lagging { INTERVAL * 10 } else { INTERVAL };
+    let interval = flow.interval * if is_lagging { 10 } else { 1 };
     // The jitter spreads the producers out, so that some message is in flight at every fault.
     sleep(interval.mul_f64(rand::random_range(0.5..1.5))).await;
     flow.unacknowledged(BURST)
@@ -214,7 +214,7 @@ pub(crate) async fn with_channel<F: Future<Output = TestResult>>(
     // lapin does not fail every pending operation when the connection ends.
     let lost = async {
         while connection.status().connected() {
-            sleep(INTERVAL).await;
+            sleep(STATUS_POLL).await;
         }
     };
     tokio::select! {
