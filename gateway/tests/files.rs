@@ -371,6 +371,20 @@ fn introductory_examples_have_no_diagnostics() {
     }
 }
 
+#[test]
+fn routes_of_the_broker_guide_extend_the_quick_start() {
+    let first_example = |name: &str| {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+        let page = std::fs::read_to_string(docs.join(name)).unwrap();
+        let (_, rest) = page.split_once("```toml\n").unwrap();
+        rest.split_once("```").unwrap().0.to_owned()
+    };
+    let text = ["quick-start.md", "brokers.md"].map(first_example).concat();
+    let folder = tempfile::tempdir().unwrap();
+    let found = diagnostics_for(folder.path(), &text);
+    assert!(found.entries().is_empty(), "{}", found.to_text(false));
+}
+
 /// A CURVE key, used as both secret and public key.
 const CURVE: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 
