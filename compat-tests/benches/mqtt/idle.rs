@@ -29,7 +29,7 @@ async fn add_clients(broker: &Broker, clients: &mut Clients, count: usize) {
 }
 
 /// Returns the source address of a client. A thousand clients share one.
-fn source_address(number: usize) -> SocketAddr {
+pub(crate) fn source_address(number: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 2, (number / 1000) as u8 + 1], 0))
 }
 

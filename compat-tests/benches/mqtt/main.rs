@@ -21,6 +21,7 @@ mod bare;
 mod broker;
 mod client;
 mod exchange;
+mod fleet;
 mod idle;
 mod into_weida;
 mod plan;
@@ -47,9 +48,10 @@ fn main() -> BenchResult {
         return served.map_err(Into::into);
     }
     let options = Options::parse(arguments.into_iter())?;
+    let mut fleets = plan::FleetResults::default();
     runtime.block_on(harness::run(
         plan::CASES,
         &options,
-        async |case, contender| plan::run(case.workload, contender, &options).await,
+        async |case, contender| plan::run(case.workload, contender, &options, &mut fleets).await,
     ))
 }

@@ -2,6 +2,7 @@
 
 use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
+use super::fleet::{self, FleetResult};
 use super::harness::{self, Contender, Options};
 use super::{bare, broker, exchange, idle, into_weida};
 use crate::harness::BenchResult;
@@ -27,7 +28,14 @@ pub(crate) enum Workload {
     IdleMemory,
     /// Additional CPU use of 10 000 idle connections.
     IdleCpu,
+    /// One result of the run with 19 000 connections.
+    Fleet(TakeResult),
 }
+
+type TakeResult = fn(&mut FleetResult) -> Option<f64>;
+
+/// The run with 19 000 connections of each contender. It is too long to repeat in every round.
+pub(crate) type FleetResults = [Option<FleetResult>; 2];
 
 /// The parameters of a client-to-client case.
 #[derive(Debug, Clone, Copy)]
@@ -129,6 +137,22 @@ const fn at_most(max: f64) -> BenchTarget {
     }
 }
 
+const fn fleet(name: &'static str, unit: &'static str, result: TakeResult) -> Case {
+    Case {
+        name,
+        unit,
+        better: Better::Lower,
+        reference: MOSQUITTO,
+        third: None,
+        aim: BenchTarget {
+            ratio: None,
+            of_third: None,
+            at_most: None,
+        },
+        workload: Workload::Fleet(result),
+    }
+}
+
 /// All cases. Payloads are 64 bytes.
 pub(crate) const CASES: &[Case] = &[
     into_weida("MQTT to weida, QoS 0", 0),
@@ -188,7 +212,7 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Lower,
         reference: MOSQUITTO,
         third: None,
-        aim: at_most(6.0),
+        aim: at_most(3.0),
         workload: Workload::IdleMemory,
     },
     Case {
@@ -200,6 +224,15 @@ pub(crate) const CASES: &[Case] = &[
         aim: at_most(1.0),
         workload: Workload::IdleCpu,
     },
+    fleet("19 000 connections: memory", "MiB", |run| {
+        run.memory_mib.take()
+    }),
+    fleet("19 000 connections: p99 latency", "µs", |run| {
+        run.p99_micros.take()
+    }),
+    fleet("19 000 connections: all back after a restart", "s", |run| {
+        run.reconnect_secs.take()
+    }),
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -207,6 +240,7 @@ pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     options: &Options,
+    fleets: &mut FleetResults,
 ) -> BenchResult<Option<f64>> {
     let length = options.length();
     match workload {
@@ -227,6 +261,13 @@ pub(crate) async fn run(
         }
         Workload::TokenConnects => {
             exchange::connect_rate(broker::start(Contender::Ours).await, length).await
+        }
+        Workload::Fleet(result) => {
+            let run = &mut fleets[usize::from(contender != Contender::Ours)];
+            if run.is_none() {
+                *run = Some(fleet::run(contender, options).await?);
+            }
+            return Ok(run.as_mut().and_then(result));
         }
         Workload::IdleMemory => idle::memory(contender, clients(options)).await,
         Workload::IdleCpu => {

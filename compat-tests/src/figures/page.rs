@@ -44,6 +44,10 @@ const MQTT: &str = "
 The gateway as an MQTT broker, with one publisher and 64 B payloads. In the `MQTT to weida` cases,
 Mosquitto delivers to an MQTT subscriber instead. The gateway writes persistent sessions to disk,
 whereas Mosquitto keeps them in memory. The no-op server sends CONNACK without parsing its input.
+
+The cases with 19 000 connections run once. Each client has one subscription, and they receive
+1 000 messages a second in total, at QoS 1, for ten minutes. The broker then restarts, and each
+client reconnects within a second. The gateway has its default limits, except `max_sessions`.
 ";
 
 const ZMQ: &str = "
