@@ -179,6 +179,11 @@ impl RouteSink {
                 biased;
                 Some(sent) = requests.next() => {
                     self.finish(&sent, link.url);
+                    if !requests.is_empty() {
+                        // Lets the other connections read their responses, so that the route
+                        // handles them together.
+                        tokio::task::yield_now().await;
+                    }
                     while let Some(Some(sent)) = requests.next().now_or_never() {
                         self.finish(&sent, link.url);
                     }
