@@ -21,7 +21,7 @@ use weida_bridge::access::auth::Admission;
 use weida_bridge::config::Count;
 
 pub(crate) use self::front_end::FrontEnd;
-pub(crate) use self::pipe::Relay;
+pub(crate) use self::pipe::relay;
 pub(crate) use self::shard_end::ShardEnd;
 use crate::config::Limits;
 

@@ -13,10 +13,12 @@ use weida_bridge::cluster::Channel;
 use weida_net::{CertificateRejected, TlsClient};
 
 use super::super::relay::protocol::{Action, RelayedClient};
-use super::super::relay::{FrontEnd, Relay};
+use super::super::relay::{FrontEnd, relay};
 use crate::broker::auth::ClientAddr;
 use crate::broker::io::handshake::{Handshake, evicted};
-use crate::broker::io::{ConnectRejection, PublishHandlerFactory, ServerContext, Stream};
+use crate::broker::io::{
+    ConnectRejection, PublishHandlerFactory, ServerContext, Stream, WriteBuffer, close,
+};
 use crate::broker::session::DisconnectRequest;
 use crate::codec::{Connect, ReasonCode};
 use crate::metrics::{CloseCause, RejectionCause};
@@ -32,7 +34,10 @@ const MAX_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection that a shard has accepted.
 struct ForwardedClient {
-    relay: Relay,
+    stream: Stream,
+    channel: Channel,
+    /// The bytes that have followed CONNECT.
+    input: Bytes,
     shard: usize,
     number: u64,
     permit: Permit,
@@ -72,14 +77,21 @@ pub(crate) async fn relay_connection<I: PublishHandlerFactory>(
     let login_timeout = server.config.handshake_timeout() + SHARD_GRACE;
     let write_stall = server.mqtt().write_stall.get() + SHARD_GRACE;
     drop(server);
-    let (relay, permit) = (&mut client.relay, &client.permit);
-    let relayed = async {
-        if let Ok(Some(has_permission)) = Box::pin(timeout(login_timeout, relay.log_in())).await {
-            permit.logged_in(has_permission);
-            let _counted = Arc::clone(&front_end.clients);
-            relay.copy(write_stall).await;
-        }
+    let permit = &client.permit;
+    let logged_in = |has_permission| {
+        permit.logged_in(has_permission);
+        Arc::clone(&front_end.clients)
     };
+    let (stream, channel, input) = (&mut client.stream, client.channel, client.input);
+    // Boxed, because a future that is moved into `select!` is stored twice.
+    let relayed = Box::pin(relay(
+        stream,
+        channel,
+        input,
+        login_timeout,
+        write_stall,
+        logged_in,
+    ));
     let closed = close_at_shard(
         &front_end,
         client.shard,
@@ -96,7 +108,7 @@ pub(crate) async fn relay_connection<I: PublishHandlerFactory>(
         () = permit.evicted() => return,
     }
     drop(client.permit);
-    Box::pin(client.relay.close()).await;
+    Box::pin(close(client.stream, WriteBuffer::default())).await;
 }
 
 /// Waits until the front end has a reason to close a connection, passes it to the shard, and leaves
@@ -164,7 +176,9 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let rejection = match opened {
             Ok((shard, number, channel)) => {
                 return Some(ForwardedClient {
-                    relay: Relay::new(stream, channel, &self.read.bytes),
+                    stream,
+                    channel,
+                    input: Bytes::copy_from_slice(&self.read.bytes),
                     shard,
                     number,
                     permit: permit.ok()?,
