@@ -11,11 +11,13 @@
 //! | `router` | The part of a publish that concerns other shards |
 //! | `retained` | Makes the retained messages of all shards converge |
 //! | `mesh` | The tasks that exchange messages, filters and retained messages with other shards |
+//! | `frames` | The encoding on the channels of `relay` and `mesh` |
 //! | `forwarded` | A connection's publishes that wait for other shards |
 //! | `balance` | Moves the messages of shared subscriptions between shards |
 
 mod balance;
 mod forwarded;
+mod frames;
 mod handshake;
 mod mesh;
 mod relay;

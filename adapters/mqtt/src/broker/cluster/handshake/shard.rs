@@ -7,14 +7,12 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument as _, Span, field, info};
+use tracing::{Instrument as _, Span, field};
 use weida_bridge::access::auth::LoginError;
 use weida_bridge::cluster::Channel;
 
 use super::super::relay::ShardEnd;
-use super::super::relay::protocol::{
-    ACCEPTED, Action, PERMITTED, Request, RequestError, UNPERMITTED,
-};
+use super::super::relay::protocol::{ACCEPTED, Action, PERMITTED, Request, UNPERMITTED};
 use crate::broker::io::handshake::{Handshake, ServedClient, evicted};
 use crate::broker::io::{ConnectRejection, PublishHandlerFactory, ServerContext, Stream};
 use crate::metrics::{CloseCause, RejectionCause};
@@ -29,16 +27,8 @@ pub(crate) async fn serve_channel<I: PublishHandlerFactory>(
 ) {
     let handshake = async {
         let mut handshake = Handshake::new(&server, Instant::now());
-        let request = Request::read(&mut channel, &mut handshake.read);
-        let request = stop.run_until_cancelled(timeout_at(handshake.deadline, request));
-        let request = match request.await?.ok()? {
-            Ok(request) => request,
-            Err(RequestError::Ended) => return None,
-            Err(error) => {
-                info!(%error, "invalid request from a front end");
-                return None;
-            }
-        };
+        let request = timeout_at(handshake.deadline, Request::read(&mut channel));
+        let request = stop.run_until_cancelled(request).await?.ok()?.ok()?;
         let connections = shard.connections(request.front_end, &stop);
         let client = match request.action {
             Action::Connect(client) => client,

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::cluster::{Channel, ServiceListener};
 
 use super::MeshState;
-use super::wire::{self, FrameBuffer};
 use crate::broker::cluster::ContentFrame;
+use crate::broker::cluster::frames::{self, FrameBuffer};
 
 pub(super) const SERVICE: &str = "mqtt/retained";
 
@@ -45,7 +45,7 @@ pub(super) async fn run(mesh: Arc<MeshState>, shard: usize) {
 }
 
 async fn fetch(mesh: &MeshState, channel: Channel) -> io::Result<()> {
-    let (groups, mut frames) = ((mesh.groups)(), wire::reader(channel));
+    let (groups, mut frames) = ((mesh.groups)(), frames::reader(channel));
     let digests = groups.iter();
     let digests =
         digests.map(|(name, group)| (Arc::clone(name), group.router.retained().digests()));
@@ -53,7 +53,7 @@ async fn fetch(mesh: &MeshState, channel: Channel) -> io::Result<()> {
     output.push(&Request::from_iter(digests));
     output.write_to(frames.get_mut()).await?;
     while let Some((group, frame)) =
-        wire::decode::<Response<'_>>(timeout(FRAME_TIMEOUT, frames.next()).await?)?
+        frames::decode::<Response<'_>>(timeout(FRAME_TIMEOUT, frames.next()).await?)?
     {
         let now = Instant::now();
         let change = groups
@@ -79,8 +79,8 @@ pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: ServiceListener) 
 }
 
 async fn answer(mesh: &MeshState, channel: Channel) -> io::Result<()> {
-    let (mut frames, mut output) = (wire::reader(channel), FrameBuffer::default());
-    let request: Request = wire::decode(timeout(FRAME_TIMEOUT, frames.next()).await?)?;
+    let (mut frames, mut output) = (frames::reader(channel), FrameBuffer::default());
+    let request: Request = frames::decode(timeout(FRAME_TIMEOUT, frames.next()).await?)?;
     for (name, group) in (mesh.groups)() {
         let (index, mut after) = (request.iter().position(|theirs| theirs.0 == name), None);
         while let Some(index) = index

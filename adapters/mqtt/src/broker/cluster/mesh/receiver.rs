@@ -21,8 +21,9 @@ use weida_bridge::cluster::{Channel, ServiceListener};
 
 use super::MeshState;
 use super::delivery::{self, DeliveryState};
-use super::wire::{self, FrameBuffer, FrameReader, ReceiverFrame, SenderFrame};
+use super::wire::{self, ReceiverFrame, SenderFrame};
 use crate::broker::GroupHandle;
+use crate::broker::cluster::frames::{self, FrameBuffer, FrameReader};
 use crate::broker::cluster::{ForwardMode, ForwardResult, PublishFrame};
 use crate::broker::io::PauseBudget;
 use crate::broker::router::SinkWaker;
@@ -101,8 +102,8 @@ async fn greet(mut channel: Channel) -> Option<(usize, u64, u64, FrameReader<Cha
         warn!(version, "another shard runs an incompatible release");
         return None;
     }
-    let mut frames = wire::reader(channel);
-    match wire::decode(frames.next().await).ok()? {
+    let mut frames = frames::reader(channel);
+    match frames::decode(frames.next().await).ok()? {
         SenderFrame::Hello { shard, epoch, id } => Some((shard, epoch, id, frames)),
         SenderFrame::Publish(_) | SenderFrame::Confirm(_) | SenderFrame::Ping => None,
     }
@@ -219,7 +220,7 @@ impl InboundChannel {
             && let Poll::Ready(item) = frames.poll_next_unpin(cx)
         {
             count += 1;
-            match wire::decode(item)? {
+            match frames::decode(item)? {
                 SenderFrame::Publish(frame) => self.on_publish(*frame, &mut position, &mut wakes),
                 SenderFrame::Confirm(version) => versions.finish(self.shard, version),
                 SenderFrame::Ping => self.pong(),

@@ -14,9 +14,10 @@ use tokio::time::sleep;
 use tracing::debug;
 use weida_bridge::cluster::Channel;
 
-use super::wire::{self, FrameBuffer, ReceiverFrame, SenderFrame};
+use super::wire::{self, ReceiverFrame, SenderFrame};
 use super::{MeshState, SERVICE};
 use crate::broker::cluster::ForwardResult;
+use crate::broker::cluster::frames::{self, FrameBuffer};
 use crate::broker::session::CommitWaiter;
 
 /// The pause after a channel has ended.
@@ -86,7 +87,7 @@ async fn send(
     });
     frames.write_to(&mut io).await?;
     loop {
-        let (commit, needs_ping) = link.take(wire::BATCH_BYTES, &mut batch);
+        let (commit, needs_ping) = link.take(frames::BATCH_BYTES, &mut batch);
         mesh.wait_for_store(commit).await;
         if needs_ping {
             frames.push(&SenderFrame::Ping);
@@ -115,9 +116,9 @@ async fn receive(
     io: ReadHalf<Channel>,
     logged: &watch::Sender<u64>,
 ) -> io::Result<Infallible> {
-    let (link, mut frames) = (mesh.peers.link(shard), wire::reader(io));
+    let (link, mut frames) = (mesh.peers.link(shard), frames::reader(io));
     loop {
-        match wire::decode(frames.next().await)? {
+        match frames::decode(frames.next().await)? {
             ReceiverFrame::Pong(is_full) => link.set_present(is_full),
             ReceiverFrame::Version(version, clock) => {
                 mesh.peers.observe(clock);

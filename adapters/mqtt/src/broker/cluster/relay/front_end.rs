@@ -1,11 +1,10 @@
 //! The state of a listener at a front end, and its requests to the shards.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -98,13 +97,8 @@ impl FrontEnd {
             front_end: self.id,
             action,
         };
-        let response: io::Result<u8> = async {
-            channel.write_all(&request.encode(rest)).await?;
-            channel.flush().await?;
-            channel.read_u8().await
-        }
-        .await;
-        let is_accepted = matches!(response, Ok(ACCEPTED));
+        let is_accepted = request.write(channel, rest).await.is_ok()
+            && matches!(channel.read_u8().await, Ok(ACCEPTED));
         if !is_accepted {
             sleep(RETRY_DELAY).await;
         }

@@ -12,23 +12,22 @@
 //! A request to close connections has its own channel, because a connection's channel can be
 //! blocked by backpressure. The shard answers it with [`ACCEPTED`] too.
 
-use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use tracing::warn;
 use weida_bridge::cluster::Channel;
 
 use crate::broker::auth::ClientAddr;
-use crate::broker::io::ReadBuffer;
+use crate::broker::cluster::frames::{self, FrameBuffer};
 use crate::broker::session::DisconnectRequest;
 
 const VERSION: u8 = 1;
-/// The size of the version and the length.
-const HEADER_BYTES: usize = 5;
 /// The largest request. rustls accepts a certificate chain of up to 64 KiB.
-const MAX_REQUEST_BYTES: usize = 128 << 10;
+const MAX_REQUEST_BYTES: u32 = 128 << 10;
 
 // No MQTT packet starts with one of these bytes, because packet type 0 is reserved. [MQTT5 2.1.2]
 /// The shard has accepted the request.
@@ -71,55 +70,27 @@ pub(crate) struct RelayedClient {
     pub(crate) is_front_end_full: bool,
 }
 
-/// An error reading a [`Request`].
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
-    #[error("the channel has ended")]
-    Ended,
-    #[error("unknown relay protocol version {0}; run the same release on all gateways")]
-    Version(u8),
-    #[error("the request has {0} bytes, but the limit is {MAX_REQUEST_BYTES}")]
-    TooLarge(usize),
-    #[error(transparent)]
-    Malformed(#[from] ciborium::de::Error<io::Error>),
-}
-
 impl Request {
-    /// Encodes the request, followed by `rest`.
-    pub(crate) fn encode(&self, rest: &[u8]) -> Vec<u8> {
-        let mut bytes = vec![VERSION; HEADER_BYTES];
-        ciborium::into_writer(self, &mut bytes).expect("writing to a vector cannot fail");
-        let length = u32::try_from(bytes.len() - HEADER_BYTES).unwrap_or(u32::MAX);
-        bytes[1..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
-        bytes.extend_from_slice(rest);
-        bytes
+    /// Writes the request, followed by `rest`.
+    pub(crate) async fn write(&self, channel: &mut Channel, rest: &[u8]) -> io::Result<()> {
+        let mut output = FrameBuffer(vec![VERSION]);
+        output.push(self);
+        output.0.extend_from_slice(rest);
+        output.write_to(channel).await
     }
 
-    /// Reads a request, and leaves the bytes that follow it in `read`.
-    pub(crate) async fn read(
-        channel: &mut Channel,
-        read: &mut ReadBuffer,
-    ) -> Result<Self, RequestError> {
-        loop {
-            if let Some((&[version, length @ ..], body)) =
-                read.bytes.split_first_chunk::<HEADER_BYTES>()
-            {
-                let length = u32::from_be_bytes(length) as usize;
-                if version != VERSION {
-                    return Err(RequestError::Version(version));
-                }
-                if length > MAX_REQUEST_BYTES {
-                    return Err(RequestError::TooLarge(length));
-                }
-                if let Some(body) = body.get(..length) {
-                    let request = ciborium::from_reader(body)?;
-                    read.bytes.advance(HEADER_BYTES + length);
-                    return Ok(request);
-                }
-            }
-            if !matches!(poll_fn(|cx| read.poll_fill(channel, cx)).await, Ok(1..)) {
-                return Err(RequestError::Ended);
-            }
+    /// Reads a request, and nothing that follows it.
+    pub(crate) async fn read(channel: &mut Channel) -> io::Result<Self> {
+        let (version, length) = (channel.read_u8().await?, channel.read_u32().await?);
+        if version != VERSION || length > MAX_REQUEST_BYTES {
+            warn!(
+                version,
+                length, "another gateway runs an incompatible release"
+            );
+            return Err(io::ErrorKind::InvalidData.into());
         }
+        let mut body = vec![0; length as usize];
+        channel.read_exact(&mut body).await?;
+        frames::decode(Some(Ok(body)))
     }
 }
