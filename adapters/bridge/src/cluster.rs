@@ -6,6 +6,7 @@
 //! shards open byte streams to it with [`ShardNetwork::connect`]. Both ends are gateways of the same
 //! cluster, and trust each other. See `docs/decisions/0062-shards.md`.
 
+mod latest;
 mod log;
 #[cfg(feature = "test-util")]
 pub mod testing;
@@ -21,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+pub use self::latest::{AcceptedChannel, LatestChannels};
 pub use self::log::{ANY_SEQUENCE, LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use crate::BoxFuture;
 

@@ -14,32 +14,19 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 use futures_util::{SinkExt, StreamExt as _};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::cluster::{Channel, PRIMARY_SHARD};
+use weida_bridge::cluster::{Channel, LatestChannels, PRIMARY_SHARD};
 use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Ack, AckAction, AckTag, DeliveryId, Outcome, SourceHandle};
 
-use super::wire::{
-    self, BATCH_FRAMES, HANDSHAKE_TIMEOUT, Hello, Reader, Request, Response, SenderKey, VERSION,
-    Writer,
-};
+use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, SenderKey, VERSION, Writer};
 use super::{ForwardContext, RouteShared};
-
-/// The latest channel of one shard.
-#[derive(Debug, Default)]
-struct LatestChannel {
-    generation: (u64, u64),
-    replaced: CancellationToken,
-    /// Held by the channel that feeds the route.
-    turn: Arc<tokio::sync::Mutex<()>>,
-}
 
 /// Offers the route's service whenever the route runs, until the shutdown begins.
 pub(super) async fn run(cx: &ForwardContext, route: &RouteShared, service: &str) {
-    let latest = Mutex::new(HashMap::new());
+    let latest = LatestChannels::new(cx.network.shards(), VERSION);
     let started = || {
         cx.stop_sources
             .run_until_cancelled(route.wait_until_running())
@@ -56,7 +43,7 @@ pub(super) async fn run(cx: &ForwardContext, route: &RouteShared, service: &str)
                 Some(channel) = channels.recv() => {
                     sessions.push(serve(channel, &ends, &latest, &closing));
                 }
-                Some(result) = sessions.next() => if let Err(error) = result {
+                Some(result) = sessions.next() => if let Some(Err(error)) = result {
                     debug!(service, %error, "channel from another shard ended");
                 },
                 () = route.wait_until_stopped() => break,
@@ -70,49 +57,22 @@ pub(super) async fn run(cx: &ForwardContext, route: &RouteShared, service: &str)
 }
 
 async fn serve(
-    mut channel: Channel,
+    channel: Channel,
     ends: &RouteEnds,
-    latest: &Mutex<HashMap<usize, LatestChannel>>,
+    latest: &LatestChannels<()>,
     closing: &CancellationToken,
-) -> io::Result<()> {
-    let handshake = async {
-        let version = channel.read_u8().await?;
-        if version != VERSION {
-            return Err(io::Error::other(format!("unknown version {version}")));
-        }
-        let (mut reader, writer) = wire::framed(channel);
-        let frame = reader.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
-        Ok((wire::decode::<Hello>(&frame)?, reader, writer))
-    };
-    let handshake = closing.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake));
-    let Some(handshake) = handshake.await else {
-        return Ok(());
-    };
-    let (hello, reader, mut writer) = handshake??;
-    // The shard's previous channel may not have failed at this end yet. Its messages must leave the
-    // route first, or they could follow later ones.
-    let replaced = CancellationToken::new();
-    let turn = {
-        let mut latest = latest.lock();
-        let latest = latest.entry(hello.shard).or_default();
-        // Epochs start again if the shard's log is lost, so only an open channel counts.
-        if hello.generation < latest.generation && latest.turn.try_lock().is_err() {
-            return Err(io::Error::other("the shard has opened a later channel"));
-        }
-        latest.generation = hello.generation;
-        std::mem::replace(&mut latest.replaced, replaced.clone()).cancel();
-        Arc::clone(&latest.turn)
-    };
-    let session = async {
-        let _turn = turn.lock().await;
-        writer.get_mut().write_u8(VERSION).await?;
-        writer.get_mut().flush().await?;
-        exchange(reader, writer, Senders::new(ends.clone()), closing).await
-    };
+) -> Option<io::Result<()>> {
+    // The messages of the shard's previous channel leave the route first, or they could follow
+    // later ones.
+    let accepted = closing
+        .run_until_cancelled(latest.accept(channel))
+        .await??;
+    let (reader, writer) = wire::framed(accepted.channel);
+    let exchange = exchange(reader, writer, Senders::new(ends.clone()), closing);
     tokio::select! {
         biased;
-        () = replaced.cancelled() => Ok(()),
-        result = session => result,
+        () = accepted.replaced.cancelled() => None,
+        result = exchange => Some(result),
     }
 }
 

@@ -3,22 +3,18 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 use weida_bridge::cluster::PRIMARY_SHARD;
 use weida_bridge::engine::ForwardHandle;
 
 use super::ForwardContext;
-use super::wire::{
-    self, BATCH_FRAMES, HANDSHAKE_TIMEOUT, Hello, Reader, Request, Response, VERSION, Writer,
-};
+use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, VERSION, Writer};
 
-/// The pause after a channel has ended or was refused.
+/// The pause after a channel has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long messages wait for a channel before that is logged.
 const WARN_AFTER: Duration = Duration::from_secs(5);
@@ -27,8 +23,9 @@ const WARN_AFTER: Duration = Duration::from_secs(5);
 pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
     loop {
         handle.ready().await;
+        let channel = (cx.network).connect_from(cx.shard, PRIMARY_SHARD, service, VERSION);
         let (reader, writer) = tokio::select! {
-            framed = connect(cx, service) => framed,
+            channel = channel => wire::framed(channel),
             never = warn_later(cx, service) => match never {},
         };
         handle.connected();
@@ -58,28 +55,6 @@ async fn warn_later(cx: &ForwardContext, service: &str) -> Infallible {
         "messages are waiting for a route on shard 0"
     );
     pending().await
-}
-
-async fn connect(cx: &ForwardContext, service: &str) -> (Reader, Writer) {
-    static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
-    loop {
-        let mut channel = cx.network.connect(PRIMARY_SHARD, service).await;
-        let handshake = async {
-            channel.write_u8(VERSION).await?;
-            let (mut reader, mut writer) = wire::framed(channel);
-            let hello = Hello {
-                shard: cx.shard.index,
-                generation: (cx.shard.epoch, ATTEMPTS.fetch_add(1, Ordering::Relaxed)),
-            };
-            writer.send(wire::encode(&hello)?).await?;
-            let version = reader.get_mut().read_u8().await?;
-            io::Result::Ok((version == VERSION).then_some((reader, writer)))
-        };
-        if let Ok(Ok(Some(framed))) = timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            return framed;
-        }
-        sleep(RECONNECT_DELAY).await;
-    }
 }
 
 async fn send(handle: &ForwardHandle, mut writer: Writer) -> io::Result<Infallible> {

@@ -1,9 +1,8 @@
 //! The protocol between a forwarding shard and shard 0.
 //!
-//! The sender writes [`VERSION`] and a [`Hello`], and waits for the receiver to return the version.
-//! It then sends [`Request`]s, and the receiver sends [`Response`]s. Each of these is a
+//! The sender sends [`Request`]s, and the receiver sends [`Response`]s. Each of these is a
 //! length-delimited frame in the postcard format, which has no field names. Any change therefore
-//! needs a new version, also one of [`MessageRow`].
+//! needs a new [`VERSION`], also one of [`MessageRow`].
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
@@ -22,9 +21,7 @@ use weida_bridge::{AckAction, DeliveryId, DropCause, Envelope, Outcome, Reason};
 
 use crate::storage::MessageRow;
 
-pub(super) const VERSION: u8 = 1;
-/// How long each end waits for the other's first bytes.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const VERSION: u64 = 2;
 /// The most frames that are handled at once.
 pub(super) const BATCH_FRAMES: usize = 256;
 /// The largest `max_message_bytes`, and space for the rest of a message.
@@ -59,13 +56,6 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
 
 fn invalid(error: postcard::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Hello {
-    pub(super) shard: usize,
-    /// The shard's epoch and the number of the connection attempt. It rises with each channel.
-    pub(super) generation: (u64, u64),
 }
 
 /// The wire form of [`ForwardedItem`].
