@@ -116,6 +116,13 @@ impl ForwardHandle {
         });
     }
 
+    /// Refuses the queued messages whose publishers wait for an acknowledgement, as if the route
+    /// were full. The others stay queued, because no source could send them again.
+    pub fn refuse_queued(&self) {
+        self.0
+            .update(|shared, now| shared.core.refuse_forwarded(now));
+    }
+
     /// Records that the route on shard 0 is reachable, and so applies the overflow policy itself.
     pub fn connected(&self) {
         let state = ConnectionState::Connected;

@@ -18,6 +18,11 @@ use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, VERSION, Writer
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long messages wait for a channel before that is logged.
 const WARN_AFTER: Duration = Duration::from_secs(5);
+/// How long publishers wait for a channel before they are refused. A takeover of shard 0 after the
+/// default lease takes less.
+const REFUSE_AFTER: Duration = Duration::from_secs(30);
+/// The interval at which new messages are refused from then on.
+const REFUSE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Forwards messages. It connects only when there are any.
 pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
@@ -26,7 +31,7 @@ pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &s
         let channel = (cx.network).connect_from(cx.shard, PRIMARY_SHARD, service, VERSION);
         let (reader, writer) = tokio::select! {
             channel = channel => wire::framed(channel),
-            never = warn_later(cx, service) => match never {},
+            never = report_outage(cx, handle, service) => match never {},
         };
         handle.connected();
         let send = async {
@@ -46,7 +51,8 @@ pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &s
     }
 }
 
-async fn warn_later(cx: &ForwardContext, service: &str) -> Infallible {
+/// Logs that there is no channel, and later answers the publishers.
+async fn report_outage(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
     sleep(WARN_AFTER).await;
     warn!(
         code = "RTE018",
@@ -54,7 +60,11 @@ async fn warn_later(cx: &ForwardContext, service: &str) -> Infallible {
         shard = cx.shard.index,
         "messages are waiting for a route on shard 0"
     );
-    pending().await
+    sleep(REFUSE_AFTER - WARN_AFTER).await;
+    loop {
+        handle.refuse_queued();
+        sleep(REFUSE_INTERVAL).await;
+    }
 }
 
 async fn send(handle: &ForwardHandle, mut writer: Writer) -> io::Result<Infallible> {

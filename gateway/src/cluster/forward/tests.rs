@@ -147,6 +147,27 @@ async fn messages_wait_for_an_owner_and_drops_are_counted_there() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn publishers_are_refused_when_shard_0_stays_without_an_owner() {
+    let link = Link::new();
+    let other = TestShard::start(&link, 1, config("", true)).await;
+    let (mut source, mut will) = (other.source(), message("c", 0));
+    will.redeliverable = false;
+    source.push(None, will);
+    source.push(Some(1), message("c", 1));
+    assert_eq!(results(&mut source).await, []);
+    sleep(SECOND * 30).await;
+    source.push(Some(2), message("c", 2));
+    let refused = |tag| (tag, AckAction::Reject, Outcome::Refused(Refusal::QueueFull));
+    assert_eq!(results(&mut source).await, [refused(1), refused(2)]);
+
+    let primary = TestShard::start(&link, 0, config("", false)).await;
+    assert_eq!(deliver(&mut primary.sink()).await, [0]);
+    source.push(Some(3), message("c", 3));
+    assert_eq!(results(&mut source).await, []);
+    assert_eq!(primary.counters().received, 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn broken_channel_repeats_only_at_least_once_messages() {
     let (link, primary, other) = start("").await;
     let (mut source, mut sink, mut batch) = (other.source(), primary.sink(), Vec::new());
@@ -348,7 +369,7 @@ async fn shards_can_remove_and_add_a_route_at_different_times() {
     sleep(SECOND).await;
     source.push(Some(1), message("c", 1));
     acks(&mut source).await;
-    sleep(SECOND * 60).await;
+    sleep(SECOND * 20).await;
     primary.reload(config("", false)).await;
     assert_eq!(deliver(&mut primary.sink()).await, [1]);
     assert_eq!(acks(&mut source).await[0].action, AckAction::Acknowledge);

@@ -171,6 +171,14 @@ impl RouteCore {
         }
     }
 
+    pub(crate) fn refuse_forwarded(&mut self, now: Instant) {
+        let has_publisher = |entry: &Entry| entry.envelope.redeliverable && !entry.is_replay;
+        for index in self.select(|entry| entry.state == State::Queued && has_publisher(entry)) {
+            self.dequeue(index, now);
+            self.finish(index, Outcome::Refused(Refusal::QueueFull), now);
+        }
+    }
+
     pub(crate) fn set_forward_state(&mut self, connection: ConnectionState, now: Instant) {
         let mut sink = self.sink.clone();
         sink.connection = connection;
