@@ -1,8 +1,9 @@
 //! The publishes of one connection that are on their way to other shards of a cluster.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::task::{Context, Poll};
+
+use futures_util::FutureExt as _;
 
 use crate::broker::cluster::{ForwardResult, Forwarded};
 use crate::broker::io::PublishVerdict;
@@ -19,7 +20,7 @@ const MAX_BYTES: usize = 2 << 20;
 #[derive(Default)]
 pub(crate) struct ForwardedPublishes {
     /// Each has its serial number, unless it is QoS 0, and its size.
-    publishes: VecDeque<(Option<u64>, usize, Arc<Forwarded>)>,
+    publishes: VecDeque<(Option<u64>, usize, Forwarded)>,
     bytes: usize,
     /// Whether the queue to a shard was filling up when one of them was added.
     is_congested: bool,
@@ -29,8 +30,8 @@ pub(crate) struct ForwardedPublishes {
 }
 
 impl ForwardedPublishes {
-    pub(crate) fn push(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
-        self.is_congested |= forwarded.is_congested();
+    pub(crate) fn push(&mut self, serial: Option<u64>, bytes: usize, forwarded: Forwarded) {
+        self.is_congested |= forwarded.is_congested;
         self.bytes += bytes;
         self.publishes.push_back((serial, bytes, forwarded));
     }
@@ -48,13 +49,17 @@ impl ForwardedPublishes {
 
     /// Reports the results that are ready. Acknowledgements are sent in order, so this stops at the
     /// first unfinished publish unless it has to make room.
-    pub(crate) fn poll(&mut self, cx: &Context<'_>, settled: &mut impl FnMut(u64, PublishVerdict)) {
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        settled: &mut impl FnMut(u64, PublishVerdict),
+    ) {
         let is_full = self.is_full();
-        let mut finish = |(serial, bytes, forwarded): &(Option<u64>, usize, Arc<Forwarded>)| {
-            let Poll::Ready((result, _)) = forwarded.poll(cx) else {
+        let mut finish = |(serial, bytes, forwarded): &mut (Option<u64>, usize, Forwarded)| {
+            let Poll::Ready((result, _)) = forwarded.poll_unpin(cx) else {
                 return false;
             };
-            self.bytes -= bytes;
+            self.bytes -= *bytes;
             if let Some(serial) = serial {
                 self.is_withheld |= result == ForwardResult::Unknown;
                 settled(*serial, verdict(result));
@@ -62,9 +67,9 @@ impl ForwardedPublishes {
             true
         };
         if is_full {
-            self.publishes.retain(|publish| !finish(publish));
+            self.publishes.retain_mut(|publish| !finish(publish));
         } else {
-            while self.publishes.front().is_some_and(&mut finish) {
+            while self.publishes.front_mut().is_some_and(&mut finish) {
                 self.publishes.pop_front();
             }
         }
@@ -88,12 +93,12 @@ fn verdict(result: ForwardResult) -> PublishVerdict {
 /// Waits for a reply from this shard or another. Returns `None` if no session has the request.
 pub(crate) async fn first_reply(
     local: Option<PendingReply>,
-    forwarded: Option<Arc<Forwarded>>,
+    forwarded: Option<Forwarded>,
 ) -> Option<Box<Publish>> {
     let has_local_receivers = local.is_some();
     let local = async { Some(local?.reply().await) };
     let remote = async {
-        match forwarded?.wait().await {
+        match forwarded?.await {
             (_, Some(reply)) => Some(Some(reply)),
             (ForwardResult::NoSubscriber, None) if !has_local_receivers => Some(None),
             (_, None) => None,
@@ -108,6 +113,7 @@ pub(crate) async fn first_reply(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::task::Waker;
 
     use bytes::Bytes;
@@ -119,7 +125,7 @@ mod tests {
     use crate::config::ShareStrategy;
 
     /// Returns a function that forwards a message with a filter and a number of hops.
-    fn forwarder() -> impl Fn(&Bytes, u8) -> Arc<Forwarded> {
+    fn forwarder() -> impl Fn(&Bytes, u8) -> Forwarded {
         let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
         let peers = Arc::new(Peers::new(0, 2, &journal, u64::MAX));
         let remote = RemoteGroup::new(&peers, &"g".into(), ShareStrategy::default());
@@ -133,8 +139,8 @@ mod tests {
         for serial in [Some(7), None] {
             let (mut publishes, mut verdicts) = (ForwardedPublishes::default(), Vec::new());
             publishes.push(serial, 1, forward(&Bytes::new(), u8::MAX));
-            let cx = Context::from_waker(Waker::noop());
-            publishes.poll(&cx, &mut |_, verdict| verdicts.push(verdict));
+            let mut cx = Context::from_waker(Waker::noop());
+            publishes.poll(&mut cx, &mut |_, verdict| verdicts.push(verdict));
             assert_eq!(verdicts.pop(), serial.map(|_| PublishVerdict::Withheld));
             assert_eq!(publishes.is_full(), serial.is_some());
         }

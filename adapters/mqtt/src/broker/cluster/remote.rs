@@ -298,7 +298,7 @@ impl RemoteGroup {
         message: &Arc<Message>,
         mode: ForwardMode,
         hops: u8,
-    ) -> (Arc<Forwarded>, JournalToken) {
+    ) -> (Forwarded, JournalToken) {
         let is_once = mode == ForwardMode::Client && message.publish().qos != QoS::AtMostOnce;
         let mut header = Header {
             group: Arc::clone(&self.name),
@@ -313,8 +313,8 @@ impl RemoteGroup {
             is_retained: false,
             publisher: None,
         };
-        let (link, forwarded) = (self.peers.link(shard), Arc::<Forwarded>::default());
-        let completion = Some(Completion::Waiter(forwarded.add_part()));
+        let (link, mut forwarded) = (self.peers.link(shard), Forwarded::default());
+        let completion = forwarded.add_part(link.is_congested());
         let commit = (is_once || hops <= MAX_HOPS)
             .then(|| link.push(Forward::durable(header, content), completion));
         (forwarded, commit.unwrap_or_default())
@@ -407,10 +407,10 @@ impl RemoteGroup {
             let completion = match tracker {
                 Some(tracker) => Completion::Ticket(tracker.forwarding(is_shared)),
                 None => {
-                    Completion::Waiter(fan_out.result.forwarded.get_or_insert_default().add_part())
+                    (fan_out.result.forwarded.get_or_insert_default()).add_part(link.is_congested())
                 }
             };
-            link.push(forward, Some(completion));
+            link.push(forward, completion);
         }
     }
 }

@@ -83,7 +83,7 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// Waits for a publish of `bytes` bytes that went to other shards of a cluster. This later
     /// reports one result for `serial`, like a route.
     #[cfg(feature = "cluster")]
-    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>);
+    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Forwarded);
 
     /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
     /// the number of those routes; each reports a result for `serial`.

@@ -151,7 +151,7 @@ pub(crate) struct FanOutResult {
     pub(crate) commit: JournalToken,
     /// The result on other shards, unless a tracker reports it.
     #[cfg(feature = "cluster")]
-    pub(crate) forwarded: Option<Arc<Forwarded>>,
+    pub(crate) forwarded: Option<Forwarded>,
     /// The shared subscriptions that another shard has selected, and that have no members here.
     #[cfg(feature = "cluster")]
     pub(crate) missed_shares: Vec<Bytes>,

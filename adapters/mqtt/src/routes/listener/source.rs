@@ -330,7 +330,7 @@ impl PublishHandler for SessionIngress {
     }
 
     #[cfg(feature = "cluster")]
-    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
+    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Forwarded) {
         let inputs = self.inputs.get_or_insert_default();
         inputs.forwarded.push(serial, bytes, forwarded);
     }

@@ -110,7 +110,7 @@ pub(super) fn deliver(
 impl ReceivedMessage<'_> {
     /// Queues the copies. Also returns those that were passed on to other shards, because their
     /// shared subscription has no members here any more.
-    fn publish(&mut self, context: PublishContext<'_>) -> (FanOutResult, Vec<Arc<Forwarded>>) {
+    fn publish(&mut self, context: PublishContext<'_>) -> (FanOutResult, Vec<Forwarded>) {
         let (router, message) = (&self.group.router, &self.message);
         let context = PublishContext {
             origin: self.origin,
@@ -255,10 +255,10 @@ impl ReceivedMessage<'_> {
     }
 }
 
-async fn combined(passed_on: Vec<Arc<Forwarded>>) -> ForwardResult {
+async fn combined(passed_on: Vec<Forwarded>) -> ForwardResult {
     let mut result = ForwardResult::NoSubscriber;
     for forwarded in passed_on {
-        result = result.max(forwarded.wait().await.0);
+        result = result.max(forwarded.await.0);
     }
     result
 }

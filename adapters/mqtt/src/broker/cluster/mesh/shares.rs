@@ -98,7 +98,7 @@ async fn move_queue(group: GroupHandle, share: Arc<ShareGroup>, is_first: bool) 
         };
         let mut returned = Vec::new();
         for (forwarded, copy) in sent {
-            let ((result, _), Some(copy)) = (forwarded.wait().await, copy) else {
+            let ((result, _), Some(copy)) = (forwarded.await, copy) else {
                 continue;
             };
             match result {

@@ -44,8 +44,9 @@ pub(super) const WHOLE_SHARD: u64 = 0;
 // The bits of `Link::flags`.
 const UP: u8 = 1;
 const READY: u8 = 2;
-const REFUSES_DURABLE: u8 = 4;
-const REFUSES_ALL: u8 = 8;
+const CONGESTED: u8 = 4;
+const REFUSES_DURABLE: u8 = 8;
+const REFUSES_ALL: u8 = 16;
 
 /// A message to send, with its sequence number and the one that it follows.
 pub(crate) type Outgoing = (u64, Option<u64>, Arc<Forward>);
@@ -133,6 +134,7 @@ impl Link {
         let is_refusing = state.is_full || (state.is_away && state.bytes >= self.aside_bytes);
         let flags = (u8::from(state.is_up) * UP)
             | (u8::from(!state.is_away && !state.is_full) * READY)
+            | (u8::from(state.bytes >= CONGESTED_BYTES) * CONGESTED)
             | (u8::from(is_refusing) * REFUSES_DURABLE)
             | (u8::from(state.bytes >= MAX_BYTES) * REFUSES_ALL);
         if self.flags.swap(flags, Ordering::Relaxed) < REFUSES_DURABLE && flags >= REFUSES_DURABLE {
@@ -157,6 +159,11 @@ impl Link {
     /// Returns whether the shard answers and can store messages.
     pub(super) fn is_ready(&self) -> bool {
         self.has_flag(READY)
+    }
+
+    /// Returns whether a publisher should pause until its message has a result.
+    pub(super) fn is_congested(&self) -> bool {
+        self.has_flag(CONGESTED)
     }
 
     /// Returns whether a client's message must be refused before it is delivered anywhere.
@@ -203,23 +210,20 @@ impl Link {
     }
 
     /// Queues a message, and returns the commit of its row if it is stored.
-    pub(super) fn push(&self, forward: Forward, completion: Option<Completion>) -> JournalToken {
+    pub(super) fn push(&self, forward: Forward, completion: Completion) -> JournalToken {
         let (is_once, is_will) = (forward.header.is_once, forward.is_will);
         self.update(|state| {
             if state.is_away && !forward.is_durable && state.bytes >= self.aside_bytes / 2 {
                 // The rest is kept for persistent subscribers.
-                (completion.into_iter()).for_each(|done| done.finish(ForwardResult::Full, None));
+                completion.finish(ForwardResult::Full, None);
                 return JournalToken::COMMITTED;
-            }
-            if state.bytes >= CONGESTED_BYTES {
-                completion.iter().for_each(Completion::set_congested);
             }
             // A client cannot repeat a QoS 2 message, so `refuses` has been checked instead.
             if state.is_closed || (state.bytes >= MAX_BYTES && (is_will || !is_once)) {
                 return JournalToken::COMMITTED;
             }
             let sequence = state.last + 1;
-            state.insert(sequence, forward, completion);
+            state.insert(sequence, forward, Some(completion));
             if is_once || is_will {
                 // The next owner must not send it ahead of the publisher's earlier messages.
                 let first = std::mem::replace(&mut state.stored, sequence) + 1;

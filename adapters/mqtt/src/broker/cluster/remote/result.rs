@@ -1,10 +1,10 @@
 //! Reports the results of a forwarded message to its publisher.
 
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use crate::broker::router::DeliveryTicket;
 use crate::codec::Publish;
@@ -30,98 +30,68 @@ pub(crate) enum ForwardResult {
     Unknown,
 }
 
-/// The combined result of one message on several shards.
-#[derive(Debug, Default)]
-pub(crate) struct Forwarded(Mutex<ForwardedState>);
+/// A result, and the reply if the message is a request.
+type Answer = (ForwardResult, Option<Box<Publish>>);
 
+/// A future of the combined result of one message on several shards, or of the first reply.
 #[derive(Debug, Default)]
-struct ForwardedState {
-    pending: usize,
+pub(crate) struct Forwarded {
+    parts: Vec<oneshot::Receiver<Answer>>,
     result: ForwardResult,
-    reply: Option<Box<Publish>>,
-    is_congested: bool,
-    waker: Option<Waker>,
+    /// Whether the publisher should pause until the result is known.
+    pub(crate) is_congested: bool,
 }
 
-/// One shard's part of a [`Forwarded`]. It reports its result when it is dropped.
-#[derive(Debug)]
-pub(super) struct ForwardedPart {
-    whole: Arc<Forwarded>,
-    result: ForwardResult,
-}
-
-/// The receiver of a message's result.
+/// The receiver of a message's result on one shard. Dropping it reports [`ForwardResult::Unknown`].
 #[derive(Debug)]
 pub(super) enum Completion {
-    Waiter(ForwardedPart),
+    Waiter(oneshot::Sender<Answer>),
     Ticket(DeliveryTicket),
 }
 
 impl Forwarded {
     /// Returns the result of a publish that its client must send again, before any later one.
-    pub(crate) fn withheld() -> Arc<Self> {
-        Arc::new(Self(Mutex::new(ForwardedState {
+    pub(crate) const fn withheld() -> Self {
+        Self {
+            parts: Vec::new(),
             result: ForwardResult::Unknown,
             is_congested: true,
-            ..ForwardedState::default()
-        })))
-    }
-
-    pub(super) fn add_part(self: &Arc<Self>) -> ForwardedPart {
-        self.0.lock().pending += 1;
-        ForwardedPart {
-            whole: Arc::clone(self),
-            result: ForwardResult::Unknown,
         }
     }
 
-    /// Returns whether the publisher should pause until the result is known.
-    pub(crate) fn is_congested(&self) -> bool {
-        self.0.lock().is_congested
-    }
-
-    /// Polls for the results of all shards, or for the first reply to a request.
-    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<(ForwardResult, Option<Box<Publish>>)> {
-        let mut state = self.0.lock();
-        if state.pending == 0 || state.reply.is_some() {
-            return Poll::Ready((state.result, state.reply.take()));
-        }
-        state.waker = Some(cx.waker().clone());
-        Poll::Pending
-    }
-
-    /// Waits for [`poll`](Self::poll). This method is cancel safe.
-    pub(crate) async fn wait(&self) -> (ForwardResult, Option<Box<Publish>>) {
-        std::future::poll_fn(|cx| self.poll(cx)).await
+    pub(super) fn add_part(&mut self, is_congested: bool) -> Completion {
+        let (sender, part) = oneshot::channel();
+        self.parts.push(part);
+        self.is_congested |= is_congested;
+        Completion::Waiter(sender)
     }
 }
 
-impl Drop for ForwardedPart {
-    fn drop(&mut self) {
-        let mut state = self.whole.0.lock();
-        (state.pending, state.result) = (state.pending - 1, state.result.max(self.result));
-        if state.pending == 0 || state.reply.is_some() {
-            state.waker.take().into_iter().for_each(Waker::wake);
+impl Future for Forwarded {
+    type Output = Answer;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
+        let (Self { parts, result, .. }, mut first_reply) = (self.get_mut(), None);
+        parts.retain_mut(|part| {
+            let Poll::Ready(answer) = Pin::new(part).poll(cx) else {
+                return true;
+            };
+            let (other, reply) = answer.unwrap_or((ForwardResult::Unknown, None));
+            (*result, first_reply) = (other.max(*result), first_reply.take().or(reply));
+            false
+        });
+        match parts.is_empty() || first_reply.is_some() {
+            true => Poll::Ready((*result, first_reply)),
+            false => Poll::Pending,
         }
     }
 }
 
 impl Completion {
-    /// Asks a waiting publisher to pause until the result is known.
-    pub(super) fn set_congested(&self) {
-        if let Self::Waiter(part) = self {
-            part.whole.0.lock().is_congested = true;
-        }
-    }
-
     pub(super) fn finish(self, result: ForwardResult, reply: Option<Box<Publish>>) {
         match self {
-            Self::Waiter(mut part) => {
-                part.result = result;
-                if reply.is_some() {
-                    part.whole.0.lock().reply = reply;
-                }
-            }
+            // The publisher may have left.
+            Self::Waiter(sender) => drop(sender.send((result, reply))),
             Self::Ticket(ticket) => ticket.forwarded(result),
         }
     }
