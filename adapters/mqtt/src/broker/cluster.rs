@@ -35,7 +35,7 @@ pub(super) use self::handshake::{RelayHandshake, announce_login, relay_connectio
 pub(crate) use self::mesh::Mesh;
 pub(crate) use self::relay::{ListenerRole, ShardEnd};
 use self::remote::{
-    Audience, Content, ContentFrame, FilterChange, ForwardMode, PublishFrame, ShareLoad,
+    Audience, Content, ContentFrame, FilterChange, ForwardMode, Header, PublishFrame, ShareLoad,
 };
 pub(crate) use self::remote::{ForwardResult, Forwarded, Peers, RemoteGroup};
 pub(super) use self::retained::RetainedVersions;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::cluster::{ANY_SEQUENCE, ReplicatedLog as _};
-use weida_bridge::config::Count;
+use weida_bridge::config::{Count, Parsed};
 use weida_bridge::engine::RouteSettings;
 use weida_bridge::{
     AckOn, ConnectionState, DropCause, MemoryRouteTable, Outcome, Resent, RouteTable as _,
@@ -17,7 +17,7 @@ use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::codec::{
     Packet, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter,
 };
-use weida_mqtt::config::Reassign;
+use weida_mqtt::config::{QueueFull, Reassign};
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
@@ -408,6 +408,52 @@ async fn qos2_message_is_forwarded_only_after_it_is_stored() {
     subscriber.assert_silent_for(QUIET_PERIOD).await;
     cluster.disks[0].0.release_commits();
     assert_eq!(consume(&mut subscriber, 1).await, [1]);
+}
+
+#[tokio::test]
+async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
+    for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+        let mut config = persistent_config();
+        let options = &mut config.listeners[0].options.mqtt;
+        (options.queue_full, options.queue_messages) = (QueueFull::Block, Count::new(1));
+        options.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
+        let mut cluster = TestCluster::without_owners(config, 2).await;
+        cluster.start_shard(1).await;
+        // The channels to shard 1 pass through a proxy.
+        let service = || cluster.network.service(1, "mqtt/mesh");
+        eventually("shard 1 listens", || service().is_some()).await;
+        let shard = service().unwrap();
+        let mut channels = cluster.network.listen(1, "mqtt/mesh");
+        let mut next_channel = async || {
+            let mut near = channels.recv().await.unwrap();
+            let (mut far, theirs) = tokio::io::duplex(1 << 16);
+            shard.send(Box::new(theirs)).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await })
+        };
+        let ((), first) = tokio::join!(cluster.start_shard(0), next_channel());
+        let mut reader = persistent_client(&cluster, 1).await;
+        reader.subscribe("t", QoS::AtLeastOnce).await;
+        let mut witness = subscriber(&cluster, 1, "witness", "t").await;
+        let mut publisher = cluster.client_on(0, "publisher").await;
+        publish_numbers(&mut publisher, 0..1).await;
+        assert_eq!(consume(&mut witness, 1).await, [0]);
+        publisher.publish("t", &[1], qos).await;
+        assert_eq!(consume(&mut witness, 1).await, [1]);
+        first.abort();
+        let second = next_channel().await;
+        // The result of this message follows any result of the repeated one.
+        witness.subscribe("u", QoS::AtLeastOnce).await;
+        let mut other = cluster.client_on(0, "other").await;
+        other.publish_acked("u", &[2]).await;
+        assert_eq!(consume(&mut witness, 1).await, [2]);
+        sleep(QUIET_PERIOD).await;
+        cluster.kill_shard(1).await;
+        second.abort();
+        cluster.start_shard(1).await;
+        drop(channels);
+        let mut resumed = persistent_client(&cluster, 1).await;
+        assert_eq!(consume(&mut resumed, 2).await, [0, 1]);
+    }
 }
 
 #[tokio::test]

@@ -62,8 +62,6 @@ pub(crate) struct Peers {
     /// The token that closes this shard's connections.
     pub(crate) stop: OnceLock<CancellationToken>,
     pub(crate) interest: Interest,
-    /// The reads of the filter log to its end, by worker 0.
-    pub(super) reads: Rounds,
     /// The comparisons of the retained messages with those of each shard.
     pub(super) comparisons: Rounds,
 }
@@ -97,7 +95,6 @@ impl Peers {
             clock: AtomicU64::new(0),
             stop: OnceLock::new(),
             interest: Interest::new(own, shards),
-            reads: Rounds::new(1, usize::MAX),
             comparisons: Rounds::new(shards, own),
         };
         peers.others().for_each(|shard| peers.forget(shard));

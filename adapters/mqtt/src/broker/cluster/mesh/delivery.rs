@@ -10,9 +10,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::BoxFuture;
 
+use super::wire::ReceiverFrame;
 use crate::broker::GroupHandle;
+use crate::broker::cluster::frames::FrameBuffer;
 use crate::broker::cluster::{
-    ForwardMode, ForwardOptions, ForwardResult, Forwarded, PublishFrame, Scope,
+    ForwardMode, ForwardOptions, ForwardResult, Forwarded, Header, PublishFrame, Scope,
 };
 use crate::broker::io::PauseBudget;
 use crate::broker::router::{
@@ -22,7 +24,8 @@ use crate::broker::router::{
 use crate::broker::session::{
     BlockedPublish, BlockedPublishSlot, CommitWaiter, JournalToken, WakeList,
 };
-use crate::codec::{Publish, QoS};
+use crate::broker::store::rows::MessageRow;
+use crate::codec::QoS;
 use crate::config::QueueFull;
 
 /// Set in the session numbers of other shards, so that No Local cannot confuse them with ours.
@@ -31,25 +34,31 @@ const FOREIGN_SESSION: u64 = 1 << 63;
 /// How long a request without an expiry waits for its reply.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A result, which is valid when the token has committed.
+pub(super) type Outcome = (ForwardResult, JournalToken);
+
 /// The state of a received message.
 pub(super) enum DeliveryState {
-    /// The result is valid when the token has committed.
-    Done(ForwardResult, JournalToken),
-    Replied(Box<Publish>),
-    Waiting(BoxFuture<'static, Self>),
-    /// The copies are stored, and no subscriber has acknowledged one in time.
-    Slow(BoxFuture<'static, Self>),
-    /// Only these sessions still delay it, and they have stalled.
-    Stalled(Vec<u64>, BoxFuture<'static, Self>),
+    Done(Outcome),
+    /// The copies are queued, and the result waits for their subscribers.
+    Waiting(BoxFuture<'static, Outcome>),
+    /// A copy waits for space in a queue, and is not stored until then.
+    Blocked(BoxFuture<'static, Outcome>),
+}
+
+/// The state that the messages of one channel share.
+pub(super) struct ChannelState {
+    pub(super) pauses: PauseBudget,
+    /// The frames for the other shard.
+    pub(super) output: FrameBuffer,
 }
 
 struct ReceivedMessage<'a> {
     group: &'a GroupHandle,
+    channel: &'a Arc<Mutex<ChannelState>>,
+    sequence: u64,
+    header: &'a Header,
     message: Arc<Message>,
-    scope: Scope<'a>,
-    origin: Option<u64>,
-    mode: ForwardMode,
-    hops: u8,
     /// The store commit that covers the copies.
     commit: JournalToken,
     /// The result if there is no subscriber.
@@ -61,17 +70,20 @@ struct ReceivedMessage<'a> {
 pub(super) fn deliver(
     group: &GroupHandle,
     frame: PublishFrame<'_>,
-    pauses: &Arc<Mutex<PauseBudget>>,
+    channel: &Arc<Mutex<ChannelState>>,
     wakes: &mut WakeList,
 ) -> (DeliveryState, JournalToken) {
     let (commit, header, now) = (JournalToken::COMMITTED, &*frame.header, Instant::now());
     let Some(content) = frame.content.into_content(Duration::ZERO, now) else {
-        return (DeliveryState::Done(ForwardResult::Rejected, commit), commit);
+        return (
+            DeliveryState::Done((ForwardResult::Rejected, commit)),
+            commit,
+        );
     };
     let (retained, mut floor) = (group.router.retained(), ForwardResult::NoSubscriber);
     if content.is_retained {
         if retained.is_outdated_will(&content.message) {
-            return (DeliveryState::Done(floor, commit), commit);
+            return (DeliveryState::Done((floor, commit)), commit);
         }
         // A route on the publisher's shard may still be forwarding a client's deletion.
         if header.mode == ForwardMode::Client && content.message.publish().payload.is_empty() {
@@ -82,26 +94,20 @@ pub(super) fn deliver(
     }
     let mut delivery = ReceivedMessage {
         group,
+        channel,
+        sequence: frame.sequence,
+        header,
         message: content.message,
-        scope: Scope::Forwarded(&header.audience),
-        origin: header.origin.map(|number| number | FOREIGN_SESSION),
-        mode: header.mode,
-        hops: header.hops,
         commit,
         floor,
         now,
     };
     let progress = match header.mode {
-        ForwardMode::Client => delivery.for_client(pauses, wakes),
+        ForwardMode::Client => delivery.for_client(wakes),
         ForwardMode::Routed {
             confirm,
             backpressure,
-        } => {
-            let waker = Arc::default();
-            let mut tracker = FanOutTracker::new(&waker, confirm, backpressure);
-            tracker.skip(header.skipped.clone());
-            delivery.for_route(tracker, Arc::clone(&waker), wakes)
-        }
+        } => delivery.for_route(confirm, backpressure, wakes),
         ForwardMode::Request => delivery.for_request(),
     };
     (progress, delivery.commit)
@@ -111,11 +117,11 @@ impl ReceivedMessage<'_> {
     /// Queues the copies. Also returns those that were passed on to other shards, because their
     /// shared subscription has no members here any more.
     fn publish(&mut self, context: PublishContext<'_>) -> (FanOutResult, Vec<Forwarded>) {
-        let (router, message) = (&self.group.router, &self.message);
+        let (router, message, header) = (&self.group.router, &self.message, self.header);
         let context = PublishContext {
-            origin: self.origin,
+            origin: header.origin.map(|number| number | FOREIGN_SESSION),
             forward: ForwardOptions {
-                scope: self.scope,
+                scope: Scope::Forwarded(&header.audience),
                 ..context.forward
             },
             ..context
@@ -126,12 +132,12 @@ impl ReceivedMessage<'_> {
         let passed_on = result.missed_shares.iter().filter_map(|filter| {
             let remote = router
                 .remote()
-                .filter(|_| self.mode != ForwardMode::Request)?;
+                .filter(|_| header.mode != ForwardMode::Request)?;
             // Read this before the filters, because a shard becomes known after they are stored.
             let unknown = remote.unknown_shard().filter(|_| needs_ack);
             let shard = remote.shard_for(filter, false).or(unknown)?;
-            let hops = self.hops.saturating_add(1);
-            let (forwarded, commit) = remote.pass_on(shard, filter, message, self.mode, hops);
+            let hops = header.hops.saturating_add(1);
+            let (forwarded, commit) = remote.pass_on(shard, filter, message, header.mode, hops);
             self.commit = self.commit.max(commit);
             Some(forwarded)
         });
@@ -140,14 +146,10 @@ impl ReceivedMessage<'_> {
     }
 
     /// Delays the result, and so the publisher, where a local publisher would have to wait.
-    fn for_client(
-        &mut self,
-        pauses: &Arc<Mutex<PauseBudget>>,
-        wakes: &mut WakeList,
-    ) -> DeliveryState {
+    fn for_client(&mut self, wakes: &mut WakeList) -> DeliveryState {
         let (blocked, mut behind) = (BlockedPublishSlot::new(), Vec::new());
         let needs_ack = self.message.publish().qos != QoS::AtMostOnce;
-        let may_pause = pauses.lock().allows_pause(self.now);
+        let may_pause = self.channel.lock().pauses.allows_pause(self.now);
         let (delivered, passed_on) = self.publish(PublishContext {
             blocked_slot: needs_ack.then_some(&blocked),
             behind: may_pause.then_some(&mut behind),
@@ -160,13 +162,13 @@ impl ReceivedMessage<'_> {
         };
         let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
         if blocked.is_none() && behind.is_empty() {
-            return DeliveryState::Done(result, commit);
+            return DeliveryState::Done((result, commit));
         }
-        let pauses = Arc::clone(pauses);
-        DeliveryState::Waiting(Box::pin(async move {
+        let (channel, is_blocked) = (Arc::clone(self.channel), blocked.is_some());
+        let outcome = Box::pin(async move {
             for subscriber in behind {
                 subscriber.wait(now).await;
-                pauses.lock().charge(now, Instant::now());
+                channel.lock().pauses.charge(now, Instant::now());
             }
             if let Some(blocked) = blocked {
                 let unblocked = poll_fn(|cx| blocked.poll_unblocked(cx));
@@ -178,17 +180,24 @@ impl ReceivedMessage<'_> {
                 }
                 commit = commit.max(blocked.commit());
             }
-            DeliveryState::Done(result, commit)
-        }))
+            (result, commit)
+        });
+        match is_blocked {
+            true => DeliveryState::Blocked(outcome),
+            false => DeliveryState::Waiting(outcome),
+        }
     }
 
     /// Waits for the subscribers like a route's sink on this shard.
     fn for_route(
         &mut self,
-        tracker: FanOutTracker<'_>,
-        waker: Arc<SinkWaker>,
+        confirm: bool,
+        backpressure: bool,
         wakes: &mut WakeList,
     ) -> DeliveryState {
+        let waker = Arc::<SinkWaker>::default();
+        let mut tracker = FanOutTracker::new(&waker, confirm, backpressure);
+        tracker.skip(self.header.skipped.clone());
         let (_, passed_on) = self.publish(PublishContext {
             tracker: Some(&tracker),
             wakes: Some(wakes),
@@ -207,23 +216,38 @@ impl ReceivedMessage<'_> {
             dropped.add(placements.full as u64);
         }
         if settlement.is_none() && passed_on.is_empty() {
-            return DeliveryState::Done(result, commit);
+            return DeliveryState::Done((result, commit));
         }
         let mut store = CommitWaiter::new(&self.group.journal);
+        let (channel, sequence) = (Arc::clone(self.channel), self.sequence);
         DeliveryState::Waiting(Box::pin(async move {
-            floor = floor.max(combined(passed_on).await);
+            for forwarded in passed_on {
+                floor = floor.max(forwarded.await.0);
+            }
             let Some(settlement) = settlement else {
-                return DeliveryState::Done(floor.max(result), commit);
+                return (floor.max(result), commit);
             };
             // A slow subscriber no longer delays the route, so the copies must be stored by then.
             poll_fn(|cx| store.poll(commit, cx)).await;
-            let copies = RoutedCopies {
-                settlement,
-                waker,
-                placements,
-                floor,
-            };
-            copies.settle(now + OVERDUE_AFTER).await
+            let result = || routed_result(floor, placements, settlement.status());
+            let settled = || wait_until(&settlement, &waker, |status| !status.is_awaited());
+            // After the deadline, one acknowledgement is enough unless a subscriber applies
+            // backpressure.
+            if settlement.status().any_congested() || settlement.status().any_shared() {
+                settled().await;
+            } else if timeout_at(now + OVERDUE_AFTER, settled()).await.is_err()
+                && result() < ForwardResult::Sent
+            {
+                channel.lock().output.push(&ReceiverFrame::Slow(sequence));
+                settled().await;
+            }
+            if settlement.status().is_open() && result() < ForwardResult::Sent {
+                let sessions = settlement.overdue_sessions();
+                (channel.lock().output).push(&ReceiverFrame::Stalled(sequence, sessions));
+                let has_ended = |status: SettlementStatus| status.any_acked() || !status.is_open();
+                wait_until(&settlement, &waker, has_ended).await;
+            }
+            (result(), JournalToken::COMMITTED)
         }))
     }
 
@@ -242,83 +266,38 @@ impl ReceivedMessage<'_> {
             })
         });
         let Some(pending) = pending else {
-            return DeliveryState::Done(ForwardResult::NoSubscriber, JournalToken::COMMITTED);
+            return DeliveryState::Done((ForwardResult::NoSubscriber, JournalToken::COMMITTED));
         };
         let deadline = message.expires_at();
         let deadline = deadline.unwrap_or_else(|| self.now + DEFAULT_REQUEST_TIMEOUT);
+        let (channel, sequence) = (Arc::clone(self.channel), self.sequence);
         DeliveryState::Waiting(Box::pin(async move {
-            match timeout_at(deadline, pending.reply()).await {
-                Ok(reply) => DeliveryState::Replied(reply),
-                Err(_) => DeliveryState::Done(ForwardResult::Sent, JournalToken::COMMITTED),
+            if let Ok(reply) = timeout_at(deadline, pending.reply()).await {
+                let row = Box::new(MessageRow::new(&reply, None));
+                channel
+                    .lock()
+                    .output
+                    .push(&ReceiverFrame::Reply(sequence, row));
             }
+            // The other shard ignores this after a reply.
+            (ForwardResult::Sent, JournalToken::COMMITTED)
         }))
     }
 }
 
-async fn combined(passed_on: Vec<Forwarded>) -> ForwardResult {
-    let mut result = ForwardResult::NoSubscriber;
-    for forwarded in passed_on {
-        result = result.max(forwarded.await.0);
-    }
-    result
-}
-
-/// The stored copies of a routed message, which wait for their subscribers.
-struct RoutedCopies {
-    settlement: Arc<Settlement>,
-    waker: Arc<SinkWaker>,
-    placements: QueueOutcomes,
-    /// The result if no subscriber acknowledges.
-    floor: ForwardResult,
-}
-
-impl RoutedCopies {
-    /// Waits for the responsive subscribers. After `deadline`, one acknowledgement is enough unless
-    /// a subscriber applies backpressure.
-    async fn settle(self, deadline: Instant) -> DeliveryState {
-        let status = self.settlement.status();
-        let settled = self.wait_until(|status| !status.is_awaited());
-        if status.any_congested() || status.any_shared() {
-            settled.await;
-        } else if timeout_at(deadline, settled).await.is_err()
-            && self.result() < ForwardResult::Sent
-        {
-            return DeliveryState::Slow(Box::pin(async move {
-                self.wait_until(|status| !status.is_awaited()).await;
-                self.finish()
-            }));
+async fn wait_until(
+    settlement: &Settlement,
+    waker: &SinkWaker,
+    condition: fn(SettlementStatus) -> bool,
+) {
+    poll_fn(|cx| {
+        waker.register(cx.waker());
+        match condition(settlement.status()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
         }
-        self.finish()
-    }
-
-    /// Returns the result, or waits for the stalled subscribers if no other has the message.
-    fn finish(self) -> DeliveryState {
-        if !self.settlement.status().is_open() || self.result() >= ForwardResult::Sent {
-            return DeliveryState::Done(self.result(), JournalToken::COMMITTED);
-        }
-        let sessions = self.settlement.overdue_sessions();
-        let result = async move {
-            self.wait_until(|status| status.any_acked() || !status.is_open())
-                .await;
-            DeliveryState::Done(self.result(), JournalToken::COMMITTED)
-        };
-        DeliveryState::Stalled(sessions, Box::pin(result))
-    }
-
-    fn result(&self) -> ForwardResult {
-        routed_result(self.floor, self.placements, self.settlement.status())
-    }
-
-    async fn wait_until(&self, condition: impl Fn(SettlementStatus) -> bool) {
-        poll_fn(|cx| {
-            self.waker.register(cx.waker());
-            match condition(self.settlement.status()) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
-            }
-        })
-        .await;
-    }
+    })
+    .await;
 }
 
 /// Returns the best result that a copy has had so far.

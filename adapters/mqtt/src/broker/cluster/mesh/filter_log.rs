@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 use weida_bridge::cluster::{ANY_SEQUENCE, LogError, ReplicatedLog};
 
@@ -57,8 +57,8 @@ struct Record {
     stamp: Stamp,
     /// Whether it starts a snapshot.
     is_first: bool,
-    /// Whether it ends a snapshot or a set of changes.
-    is_last: bool,
+    /// If it ends a snapshot or a set of changes, the version that the readers confirm.
+    version: Option<u64>,
     changes: Vec<FilterChange>,
 }
 
@@ -114,9 +114,9 @@ pub(super) async fn run(mesh: Arc<MeshState>, log: Arc<dyn ReplicatedLog>) {
 
 impl FilterLog {
     async fn run(mut self) -> Infallible {
-        let (peers, mut has_failed) = (Arc::clone(&self.mesh.peers), false);
+        let (peers, mut has_failed, mut is_expected) = (Arc::clone(&self.mesh.peers), false, true);
         loop {
-            if let Err(error) = self.step().await {
+            if let Err(error) = self.step(is_expected).await {
                 if !std::mem::replace(&mut has_failed, true) {
                     warn!(%error, "the cluster's filter log is unavailable, delaying subscriptions");
                 }
@@ -126,20 +126,17 @@ impl FilterLog {
             if std::mem::take(&mut has_failed) {
                 info!("the cluster's filter log is available again");
             }
-            tokio::select! {
-                biased;
-                () = peers.interest.has_changes.notified() => {}
-                _ = peers.reads.next(0, READ_INTERVAL) => {}
-            }
+            let has_changes = timeout(READ_INTERVAL, peers.interest.has_changes.notified());
+            is_expected = has_changes.await.is_ok();
         }
     }
 
     /// Appends the changes, reads to the end, and then appends a snapshot if that is due.
-    async fn step(&mut self) -> Result<(), LogError> {
+    async fn step(&mut self, is_expected: bool) -> Result<(), LogError> {
         if self.changes_left > 0 {
             self.write(false).await?;
         }
-        let first = self.read().await?;
+        let first = self.read(is_expected).await?;
         let (own, epoch) = (&self.sources[self.mesh.shard.index], self.mesh.shard.epoch);
         let seen = own.stamp;
         if self.changes_left > 0 && seen == self.stamp && own.snapshot >= Some(first) {
@@ -162,7 +159,7 @@ impl FilterLog {
         }
         (self.stamp.epoch, self.stamp.id) = (epoch, self.mesh.id);
         self.write(true).await?;
-        self.read().await?;
+        self.read(true).await?;
         let needed = self.sources.iter().map(|source| source.snapshot).min();
         let before = needed.flatten().unwrap_or_default();
         let before = before.max(self.next.0.saturating_sub(MAX_RECORDS));
@@ -201,7 +198,7 @@ impl FilterLog {
                 stamp: self.stamp,
                 is_first: std::mem::take(&mut is_first),
                 changes: part.collect(),
-                is_last: changes.len() == 0,
+                version: (changes.len() == 0).then_some(version),
             };
             ciborium::into_writer(&record, &mut encoded).expect("it is written into memory");
             if !self.log.append(ANY_SEQUENCE, encoded.into()).await? {
@@ -217,17 +214,16 @@ impl FilterLog {
     }
 
     /// Reads to the end of the log and renews the lease. Returns the position of the first record.
-    async fn read(&mut self) -> Result<u64, LogError> {
-        let peers = Arc::clone(&self.mesh.peers);
-        let (round, started) = (*peers.reads.requested.borrow(), Instant::now());
+    /// `is_expected` is whether a shard has reported a change.
+    async fn read(&mut self, is_expected: bool) -> Result<u64, LogError> {
+        let (peers, started) = (Arc::clone(&self.mesh.peers), Instant::now());
         let bounds = self.log.bounds().await?;
         if !(bounds.start..=bounds.end).contains(&self.next.0) {
             self.start_again(bounds.start);
         }
         let mut progress_at = started;
         // A log that was replaced can have the same length.
-        let is_routine = peers.reads.is_finished(round) && peers.knows_all();
-        let mut must_check = !is_routine && self.next.0 > bounds.start;
+        let mut must_check = (is_expected || !peers.knows_all()) && self.next.0 > bounds.start;
         while must_check || self.next.0 < bounds.end {
             let before = self.next.0;
             // The last record is read again, because a new log may have grown past its position.
@@ -252,7 +248,6 @@ impl FilterLog {
             }
         }
         peers.set_complete_until(started + LEASE);
-        peers.reads.finish(0, round);
         Ok(bounds.start)
     }
 
@@ -283,7 +278,7 @@ impl FilterLog {
         let replaces_all = source.partial.is_some();
         if let Some((start, filters)) = &mut source.partial {
             filters.append(&mut record.changes);
-            if !record.is_last {
+            if record.version.is_none() {
                 return;
             }
             (source.snapshot, record.changes) = (Some(*start), std::mem::take(filters));
@@ -293,6 +288,9 @@ impl FilterLog {
         }
         if source.snapshot.is_some() && record.shard != peers.own {
             peers.apply(record.shard, &record.changes, replaces_all);
+        }
+        if let Some(version) = record.version {
+            peers.link(record.shard).confirm(record.stamp.id, version);
         }
     }
 }

@@ -4,12 +4,10 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::sync::watch;
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::sleep;
 use tracing::debug;
 use weida_bridge::cluster::Channel;
@@ -27,16 +25,15 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 pub(super) async fn run(mesh: Arc<MeshState>, shard: usize) {
     let link = mesh.peers.link(shard);
     loop {
-        let (read, write) = tokio::io::split(mesh.network.connect(shard, SERVICE).await);
+        let channel = (mesh.network).connect_from(mesh.shard, shard, SERVICE, wire::VERSION);
+        let (read, write) = tokio::io::split(channel.await);
         link.set_up();
         mesh.peers.comparisons.request();
-        let ((logged, versions), confirmed) = (watch::channel(0), AtomicU64::new(0));
         let Err(error) = tokio::select! {
             // The last results of a shard that has stopped must be read before a write fails.
             biased;
-            result = receive(&mesh, shard, read, &logged) => result,
-            result = confirm(&mesh, shard, versions, &confirmed) => result,
-            result = send(&mesh, shard, write, &confirmed) => result,
+            result = receive(&mesh, shard, read) => result,
+            result = send(&mesh, shard, write) => result,
         };
         link.set_down();
         debug!(shard, %error, "channel to another shard has ended");
@@ -55,49 +52,23 @@ pub(super) async fn release(mesh: Arc<MeshState>, shard: usize) {
     }
 }
 
-/// Reads the filter log for each of the shard's `versions`, and then has it `confirmed`.
-async fn confirm(
-    mesh: &MeshState,
-    shard: usize,
-    mut versions: watch::Receiver<u64>,
-    confirmed: &AtomicU64,
-) -> io::Result<Infallible> {
-    loop {
-        versions.changed().await.map_err(io::Error::other)?;
-        let (version, reads) = (*versions.borrow_and_update(), &mesh.peers.reads);
-        reads.wait(reads.request()).await;
-        confirmed.store(version, Ordering::Relaxed);
-        mesh.peers.link(shard).has_work.notify_one();
-    }
-}
-
 async fn send(
     mesh: &MeshState,
     shard: usize,
     mut io: WriteHalf<Channel>,
-    confirmed: &AtomicU64,
 ) -> io::Result<Infallible> {
     let (link, mut frames, mut batch) =
         (mesh.peers.link(shard), FrameBuffer::default(), Vec::new());
-    io.write_u8(wire::VERSION).await?;
-    frames.push(&SenderFrame::Hello {
-        shard: mesh.shard.index,
-        epoch: mesh.shard.epoch,
-        id: mesh.id,
-    });
-    frames.write_to(&mut io).await?;
     loop {
-        let (commit, needs_ping) = link.take(frames::BATCH_BYTES, &mut batch);
-        mesh.wait_for_store(commit).await;
-        if needs_ping {
-            frames.push(&SenderFrame::Ping);
+        if let Some(confirmed) = link.take_ping() {
+            let id = mesh.id;
+            frames.push(&SenderFrame::Ping { id, confirmed });
         }
+        let commit = link.take(frames::BATCH_BYTES, &mut batch);
+        mesh.wait_for_store(commit).await;
         for (sequence, follows, forward) in batch.drain(..) {
             let frame = forward.frame(sequence, follows);
             frames.push(&SenderFrame::Publish(Box::new(frame)));
-        }
-        if let version @ 1.. = confirmed.swap(0, Ordering::Relaxed) {
-            frames.push(&SenderFrame::Confirm(version));
         }
         // An old retained message would get a new version, and replace those of the next owner.
         if mesh.journal.is_fenced() {
@@ -110,19 +81,14 @@ async fn send(
     }
 }
 
-async fn receive(
-    mesh: &MeshState,
-    shard: usize,
-    io: ReadHalf<Channel>,
-    logged: &watch::Sender<u64>,
-) -> io::Result<Infallible> {
+async fn receive(mesh: &MeshState, shard: usize, io: ReadHalf<Channel>) -> io::Result<Infallible> {
     let (link, mut frames) = (mesh.peers.link(shard), frames::reader(io));
     loop {
         match frames::decode(frames.next().await)? {
             ReceiverFrame::Pong(is_full) => link.set_present(is_full),
-            ReceiverFrame::Version(version, clock) => {
+            ReceiverFrame::Logged(clock) => {
                 mesh.peers.observe(clock);
-                logged.send_replace(version);
+                mesh.peers.interest.has_changes.notify_one();
             }
             ReceiverFrame::Result(sequence, result) => link.finish(sequence, result, None),
             ReceiverFrame::Reply(sequence, row) => {

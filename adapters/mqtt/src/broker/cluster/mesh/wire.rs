@@ -5,32 +5,28 @@ use serde::{Deserialize, Serialize};
 use crate::broker::cluster::{ForwardResult, PublishFrame};
 use crate::broker::store::rows::MessageRow;
 
-pub(super) const VERSION: u8 = 2;
+pub(super) const VERSION: u64 = 3;
 
 /// A frame from the shard that has opened the channel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum SenderFrame<'a> {
-    /// The first frame.
-    Hello {
-        shard: usize,
-        epoch: u64,
+    /// Asks for a `Pong`. This is also the first frame.
+    Ping {
         /// Changes when the sequence numbers start again.
         id: u64,
+        /// The last filters of the receiver that the sender has read: their ID and their version.
+        confirmed: (u64, u64),
     },
     Publish(Box<PublishFrame<'a>>),
-    /// The sender has read the filters up to this version.
-    Confirm(u64),
-    /// Asks for a `Pong`.
-    Ping,
 }
 
 /// A frame from the shard that has accepted the channel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ReceiverFrame<'a> {
-    /// A sign of life, and whether the receiver's store is full. This is also the first frame.
+    /// A sign of life, and whether the receiver's store is full.
     Pong(bool),
-    /// The version of the filters that is in the log, and the clock for retained messages.
-    Version(u64, u64),
+    /// The receiver has appended to the filter log. The value is its clock for retained messages.
+    Logged(u64),
     /// The result of the message with this sequence number.
     Result(u64, ForwardResult),
     /// The result of a request.

@@ -40,7 +40,7 @@ pub(crate) type FilterChange = (Key, Option<ShareLoad>);
 #[derive(Debug)]
 pub(crate) struct Interest {
     state: Mutex<State>,
-    /// Notified when there are changes to [`take`](Self::take).
+    /// Notified when there are changes to [`take`](Self::take), or another shard has logged some.
     pub(crate) has_changes: Notify,
     /// A version is requested when it is in the log. A shard has finished it when it forwards the
     /// messages for all filters up to it.

@@ -37,6 +37,8 @@ const ENTRY_BYTES: usize = 384;
 /// The most messages in flight whose clients no longer wait. It takes the place of the publishers'
 /// windows, so that a backlog does not overflow the queues of the subscribers.
 const ASIDE_WINDOW: usize = 256;
+/// The sequence numbers that a new owner skips, because its predecessor has not stored all of its own.
+const OWNER_GAP: u64 = 1 << 32;
 
 /// The number of no session. A route that skips it has its message in this queue already.
 pub(super) const WHOLE_SHARD: u64 = 0;
@@ -79,6 +81,8 @@ struct State {
     stored: u64,
     /// The last message from the other shard that had to be delivered exactly once.
     received: u64,
+    /// The first such message that has a blocked copy, which is not stored yet.
+    first_blocked: Option<u64>,
     /// Commits when all rows that this link has written are stored.
     commit: JournalToken,
     bytes: usize,
@@ -90,6 +94,8 @@ struct State {
     window: FxHashSet<u64>,
     silent_ticks: u32,
     needs_ping: bool,
+    /// The ID and the version of the other shard's last filters in the log.
+    confirmed: (u64, u64),
     is_up: bool,
     is_away: bool,
     /// Whether the other shard's store is full.
@@ -181,7 +187,9 @@ impl Link {
 
     /// Continues the sequence numbers of the previous owner.
     pub(crate) fn restore_positions(&self, (last, received): (u64, u64)) {
-        self.update(|state| (state.last, state.received) = (state.last.max(last), received));
+        self.update(|state| {
+            (state.last, state.received) = (state.last.max(last + OWNER_GAP), received)
+        });
     }
 
     /// Queues a message that the previous owner has stored. Returns `None` if the row is invalid.
@@ -203,10 +211,12 @@ impl Link {
         is_new
     }
 
-    /// Stores the last sequence numbers in both directions.
-    pub(crate) fn save_positions(&self) -> JournalToken {
-        let state = self.state.lock();
-        (self.journal).save_link(self.shard, (state.last, state.received))
+    /// Stores the last sequence numbers in both directions. The next owner accepts the messages
+    /// from `first_blocked` on again.
+    pub(crate) fn save_positions(&self, first_blocked: Option<u64>) -> JournalToken {
+        let mut state = self.state.lock();
+        state.first_blocked = first_blocked;
+        self.journal.save_link(self.shard, state.positions())
     }
 
     /// Queues a message, and returns the commit of its row if it is stored.
@@ -250,7 +260,7 @@ impl Link {
         let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
         ciborium::into_writer(&(now, frame), &mut row).expect("it is written into memory");
         let journal = &self.journal;
-        journal.save_link(self.shard, (state.last, state.received));
+        journal.save_link(self.shard, state.positions());
         state.commit = journal.save_forward(self.shard, sequence, Some(row.into()));
         entry.row = Some(state.commit);
     }
@@ -309,9 +319,19 @@ impl Link {
         }
     }
 
-    /// Takes the next messages to send. Returns the commit that they must wait for, and whether a
-    /// ping is due.
-    pub(crate) fn take(&self, max_bytes: usize, batch: &mut Vec<Outgoing>) -> (JournalToken, bool) {
+    /// Tells the other shard that its filters up to `version` have been applied.
+    pub(crate) fn confirm(&self, id: u64, version: u64) {
+        self.update(|state| (state.confirmed, state.needs_ping) = ((id, version), true));
+        self.has_work.notify_one();
+    }
+
+    /// If a ping is due, returns the last arguments of [`confirm`](Self::confirm).
+    pub(crate) fn take_ping(&self) -> Option<(u64, u64)> {
+        self.update(|state| std::mem::take(&mut state.needs_ping).then_some(state.confirmed))
+    }
+
+    /// Takes the next messages to send. Returns the commit that they must wait for.
+    pub(crate) fn take(&self, max_bytes: usize, batch: &mut Vec<Outgoing>) -> JournalToken {
         let state = &mut *self.state.lock();
         let (mut bytes, mut commit) = (0, JournalToken::COMMITTED);
         for (sequence, entry) in state.entries.range(state.sent + 1..) {
@@ -331,7 +351,7 @@ impl Link {
             batch.push((*sequence, entry.follows, Arc::clone(&entry.forward)));
             (state.sent, bytes) = (*sequence, bytes + entry.forward.cost());
         }
-        (commit, std::mem::take(&mut state.needs_ping))
+        commit
     }
 
     /// Reports the result of a message, and the reply if it is a request.
@@ -413,7 +433,10 @@ impl Link {
 
     /// Starts a new channel, on which all unfinished messages are sent again.
     pub(crate) fn set_up(&self) {
-        self.update(|state| (state.is_up, state.sent, state.window) = (true, 0, <_>::default()));
+        self.update(|state| {
+            (state.is_up, state.needs_ping) = (true, true);
+            (state.sent, state.window) = (0, <_>::default());
+        });
     }
 
     /// Ends the channel. Unreliable messages are dropped, and the others are set aside.
@@ -449,6 +472,11 @@ impl Entry {
 }
 
 impl State {
+    fn positions(&self) -> (u64, u64) {
+        let before_blocked = self.first_blocked.map(|first| first.saturating_sub(1));
+        (self.last, before_blocked.unwrap_or(self.received))
+    }
+
     fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
         let (key, bytes) = (forward.order_key, forward.cost() + ENTRY_BYTES);
         (self.last, self.bytes) = (self.last.max(sequence), self.bytes + bytes);
