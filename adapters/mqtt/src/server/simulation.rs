@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use weida_bridge::cluster::shard_of;
 
 use self::clients::{Client, Step, message, probe_isolation};
-use self::world::{Cluster, Planted, SHARDS, World};
+use self::world::{Cluster, Planted, SHARDS, State, World};
 use crate::codec::QoS;
 
 /// The number of messages of each publisher.
@@ -130,21 +130,33 @@ async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<Vi
     let state = world.state();
     match state.violations.first() {
         Some(violation) => Err(format!("{violation} after {faults:?}")),
-        None => Ok(view(&state.received)),
+        None => Ok(view(&state)),
     }
 }
 
-/// Removes the differences that MQTT allows from the messages that the clients have `received`.
-fn view(received: &[(String, String, String)]) -> View {
+/// Returns the name under which the messages of `client` are compared.
+fn reader(client: &str) -> &str {
+    match client.starts_with("worker") {
+        true => "workers",
+        false => client,
+    }
+}
+
+/// Removes the differences that MQTT allows from the messages that the clients have received.
+fn view(state: &State) -> View {
     let (mut view, mut seen) = (View::new(), BTreeSet::new());
-    for (client, topic, payload) in received {
-        let is_shared = client.starts_with("worker");
-        let client = if is_shared { "workers" } else { client };
+    let unrecorded = state.unrecorded.iter();
+    let unrecorded = BTreeSet::from_iter(unrecorded.map(|it| (reader(&it.0), &it.1, &it.2)));
+    for (client, topic, payload) in &state.received {
+        let client = reader(client);
+        let key = (client, topic, payload);
         let messages = view.entry((client.into(), topic.clone())).or_default();
         if topic.starts_with("s/") {
             // Only the final status of a device is independent of the faults.
             *messages = vec![payload.clone()];
-        } else if seen.insert((client, topic, payload)) || payload.starts_with("ExactlyOnce") {
+        } else if seen.insert(key)
+            || (payload.starts_with("ExactlyOnce") && !unrecorded.contains(&key))
+        {
             messages.push(payload.clone());
         }
     }

@@ -411,6 +411,41 @@ async fn qos2_message_is_forwarded_only_after_it_is_stored() {
 }
 
 #[tokio::test]
+async fn qos2_message_that_a_full_store_cannot_take_delays_only_its_publisher() {
+    for is_killed in [false, true] {
+        let mut cluster = start(2).await;
+        let mut reader = subscriber(&cluster, 1, "reader", "t").await;
+        let mut publisher = persistent_client(&cluster, 0).await;
+        let mut other = cluster.client_on(0, "other").await;
+        cluster.disks[0].set_full(true);
+        let packet_id = publisher.publish("t", &[1], QoS::ExactlyOnce).await;
+        publisher.publish("t", &[2], QoS::AtLeastOnce).await;
+        reader.assert_silent_for(QUIET_PERIOD).await;
+        other.publish("t", &[0], QoS::ExactlyOnce).await;
+        assert_eq!(other.pubrec().await.1, ReasonCode::Success);
+        assert_eq!(consume(&mut reader, 1).await, [0]);
+        if is_killed {
+            cluster.kill_shard(0).await;
+        }
+        cluster.disks[0].set_full(false);
+        if is_killed {
+            cluster.start_shard(0).await;
+            publisher = persistent_client(&cluster, 0).await;
+            let again = Publish {
+                dup: true,
+                packet_id,
+                ..message("t", &[1], QoS::ExactlyOnce)
+            };
+            assert_eq!(Some(publisher.next_packet_id()), packet_id);
+            publisher.publish_with(again).await;
+            publisher.publish("t", &[2], QoS::AtLeastOnce).await;
+        }
+        assert_eq!(consume(&mut reader, 2).await, [1, 2]);
+        reader.assert_silent_for(QUIET_PERIOD).await;
+    }
+}
+
+#[tokio::test]
 async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
     for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
         let mut config = persistent_config();

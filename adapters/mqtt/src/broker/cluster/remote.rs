@@ -312,8 +312,9 @@ impl RemoteGroup {
         };
         let (link, mut forwarded) = (self.peers.link(shard), Forwarded::default());
         let completion = forwarded.add_part(link.is_congested());
-        let commit = (is_once || hops <= MAX_HOPS)
-            .then(|| link.push(Forward::durable(header, content), completion));
+        let mut forward = Forward::durable(header, content);
+        forward.is_repeatable = hops > 0;
+        let commit = (is_once || hops <= MAX_HOPS).then(|| link.push(forward, completion));
         (forwarded, commit.unwrap_or_default())
     }
 
@@ -394,6 +395,7 @@ impl RemoteGroup {
                 is_durable: has(durable) && qos != QoS::AtMostOnce && !options.is_at_most_once,
                 is_at_most_once: options.is_at_most_once,
                 is_will: options.is_will,
+                is_repeatable: options.is_repeatable,
                 order_key: options.order_key.filter(|_| !options.is_retained),
             };
             let (link, header) = (self.peers.link(shard), &forward.header);

@@ -36,6 +36,8 @@ pub(crate) struct ForwardOptions<'a> {
     /// See [`Forward::order_key`](super::remote::Forward::order_key).
     pub(crate) order_key: Option<u64>,
     pub(crate) is_will: bool,
+    /// Whether the publisher has a persistent session.
+    pub(crate) is_repeatable: bool,
 }
 
 impl Router {

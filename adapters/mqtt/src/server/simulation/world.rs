@@ -25,7 +25,7 @@ use weida_bridge::adapter::Process;
 use weida_bridge::cluster::testing::MemoryLog;
 use weida_bridge::cluster::{
     Channel, ClusterContext, ClusterStorage, LogError, ReplicatedLog, Shard, ShardDialer,
-    ShardNetwork,
+    ShardNetwork, shard_of,
 };
 use weida_bridge::config::Count;
 use weida_bridge::store::{Batch, KeyRange, StoreStats, Write};
@@ -76,14 +76,27 @@ pub(super) enum Fault {
     /// It hands one shard over.
     Move,
     FullStore,
+    /// It is killed while its store is full.
+    KillWhenFull,
     LogOutage,
     LogLoss,
 }
 
-const FAULTS: [Fault; 12] = {
+const FAULTS: [Fault; 13] = {
     use Fault::*;
     [
-        Kill, Kill, Kill, Pause, LongPause, Partition, Lag, Move, Move, FullStore, LogOutage,
+        Kill,
+        Kill,
+        Kill,
+        Pause,
+        LongPause,
+        Partition,
+        Lag,
+        Move,
+        Move,
+        FullStore,
+        KillWhenFull,
+        LogOutage,
         LogLoss,
     ]
 };
@@ -117,6 +130,8 @@ pub(super) struct State {
     pub(super) done: BTreeSet<String>,
     /// The client, topic and payload of each delivery.
     pub(super) received: Vec<(String, String, String)>,
+    /// Those of `received` that a shard with a full store has made before it was killed.
+    pub(super) unrecorded: Vec<(String, String, String)>,
     pub(super) violations: Vec<String>,
 }
 
@@ -193,7 +208,16 @@ impl World {
     pub(super) fn calm_period(&self, gateway: usize, shard: usize) -> Option<u64> {
         use Fault::*;
         let is_calm = !self.has(
-            &[Kill, Pause, LongPause, Lag, Move, FullStore, LogOutage],
+            &[
+                Kill,
+                Pause,
+                LongPause,
+                Lag,
+                Move,
+                FullStore,
+                KillWhenFull,
+                LogOutage,
+            ],
             gateway,
         );
         let state = self.state();
@@ -636,12 +660,18 @@ impl Cluster {
                 sleep(duration / 10).await;
                 self.start_shard(shard, next).await;
             }
-            Fault::Kill | Fault::LongPause => {
+            Fault::Kill | Fault::KillWhenFull | Fault::LongPause => {
                 let is_cut_off_first = match world.planted {
                     Some(planted) => planted == Planted::RetainedAreNotCompared,
                     None => world.random(2) == 0,
                 };
-                if is_cut_off_first {
+                let before = world.state().received.len();
+                if fault == Fault::KillWhenFull {
+                    sleep(10 * POLL).await;
+                    world.state().fault = Some((Fault::FullStore, gateway));
+                    sleep(duration / 3).await;
+                    world.state().fault = Some((fault, gateway));
+                } else if is_cut_off_first {
                     // It then dies with acknowledged changes that no other gateway has.
                     world.state().fault = Some((Fault::Partition, gateway));
                     sleep(Duration::from_secs(2)).await;
@@ -657,11 +687,19 @@ impl Cluster {
                 node.is_paused.store(true, Ordering::Relaxed);
                 node.is_fenced.store(true, Ordering::Relaxed);
                 world.state().processes[gateway] = None;
-                if fault == Fault::Kill {
+                if fault != Fault::LongPause {
                     node.dead.cancel();
                     tasks.clear();
                 }
                 sleep(duration).await;
+                if fault == Fault::KillWhenFull {
+                    // Like a single gateway, a shard serves its own subscribers although it cannot
+                    // record that. Those of other shards must not see a difference.
+                    let state = &mut *world.state();
+                    let is_own = |id: &str| owned.contains(&shard_of(id.as_bytes(), SHARDS));
+                    let unrecorded = state.received[before..].iter().filter(|it| is_own(&it.0));
+                    state.unrecorded.extend(unrecorded.cloned());
+                }
                 for shard in owned {
                     self.start_shard(shard, next).await;
                 }
@@ -677,7 +715,7 @@ impl Cluster {
         let repaired = self.world.state().fault.take();
         sleep(25 * POLL).await;
         if fault == Fault::FullStore {
-            // Until the store has been tried again, a crash can repeat a QoS 2 message.
+            // The next fault is a separate one only when the store has been tried again.
             sleep(Duration::from_secs(2)).await;
         }
         self.world.state().fault = repaired;

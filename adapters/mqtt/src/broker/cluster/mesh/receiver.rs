@@ -230,7 +230,7 @@ impl InboundChannel {
             // The copies may have come from an earlier owner, and may not be stored yet.
             return self.finish(key, ForwardResult::Delivered, self.save_positions());
         }
-        if sequence <= self.received.last.1 && !is_routed {
+        if sequence <= self.received.last.1 && !is_routed && !frame.is_late {
             // The result was lost with the previous channel.
             return self.finish(key, ForwardResult::Delivered, self.received.commit);
         }

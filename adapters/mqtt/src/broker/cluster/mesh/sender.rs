@@ -16,7 +16,7 @@ use super::wire::{self, ReceiverFrame, SenderFrame};
 use super::{MeshState, SERVICE};
 use crate::broker::cluster::ForwardResult;
 use crate::broker::cluster::frames::{self, FrameBuffer};
-use crate::broker::session::CommitWaiter;
+use crate::broker::session::{CommitWaiter, JournalToken};
 
 /// The pause after a channel has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -65,18 +65,20 @@ async fn send(
             frames.push(&SenderFrame::Ping { id, confirmed });
         }
         let commit = link.take(frames::BATCH_BYTES, &mut batch);
-        mesh.wait_for_store(commit).await;
-        for (sequence, follows, forward) in batch.drain(..) {
-            let frame = forward.frame(sequence, follows);
-            frames.push(&SenderFrame::Publish(Box::new(frame)));
+        for message in batch.drain(..) {
+            frames.push(&SenderFrame::Publish(Box::new(message.frame())));
         }
         // An old retained message would get a new version, and replace those of the next owner.
         if mesh.journal.is_fenced() {
             return std::future::pending().await;
         }
-        match frames.is_empty() {
-            true => link.has_work.notified().await,
-            false => frames.write_to(&mut io).await?,
+        if !frames.is_empty() {
+            frames.write_to(&mut io).await?;
+            continue;
+        }
+        tokio::select! {
+            () = link.has_work.notified() => {}
+            () = mesh.wait_for_store(commit), if commit != JournalToken::COMMITTED => {}
         }
     }
 }

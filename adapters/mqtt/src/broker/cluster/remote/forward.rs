@@ -27,6 +27,8 @@ pub(crate) struct Forward {
     pub(crate) is_at_most_once: bool,
     /// Whether it is a will, which no client resends.
     pub(crate) is_will: bool,
+    /// Whether its source sends it again if this shard crashes before it has stored it.
+    pub(crate) is_repeatable: bool,
     /// If a message with this key is not delivered, the following ones must not overtake its retry.
     pub(crate) order_key: Option<u64>,
 }
@@ -107,6 +109,9 @@ pub(crate) struct PublishFrame<'a> {
     /// The message that must be delivered before this one.
     #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
     pub(crate) follows: Option<u64>,
+    /// Whether it was held back, so that its sequence number may be lower than an earlier one.
+    #[serde(rename = "l", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_late: bool,
     #[serde(rename = "h")]
     pub(crate) header: Cow<'a, Header>,
     #[serde(rename = "m")]
@@ -130,6 +135,7 @@ impl Forward {
             is_durable: true,
             is_at_most_once: false,
             is_will: false,
+            is_repeatable: false,
             order_key: None,
         }
     }
@@ -161,6 +167,7 @@ impl Forward {
         PublishFrame {
             sequence,
             follows,
+            is_late: false,
             header: Cow::Borrowed(&self.header),
             content: self.content.frame(),
         }

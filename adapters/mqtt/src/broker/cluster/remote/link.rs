@@ -6,7 +6,7 @@
 //! shard's store, and its publisher continues. It keeps its place in the queue, also at the next
 //! owner of this shard, so no message can overtake it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ use tracing::warn;
 
 use super::result::Completion;
 use super::{Forward, ForwardMode, ForwardResult, PublishFrame, unix_micros};
-use crate::broker::session::{Journal, JournalToken};
+use crate::broker::session::{Journal, JournalToken, StoreHealth};
 use crate::codec::Publish;
 
 /// The interval at which [`Link::tick`] must be called.
@@ -50,8 +50,26 @@ const CONGESTED: u8 = 4;
 const REFUSES_DURABLE: u8 = 8;
 const REFUSES_ALL: u8 = 16;
 
-/// A message to send, with its sequence number and the one that it follows.
-pub(crate) type Outgoing = (u64, Option<u64>, Arc<Forward>);
+/// A message to send.
+pub(crate) struct Outgoing {
+    sequence: u64,
+    follows: Option<u64>,
+    was_held: bool,
+    /// Whether it should have been stored first. No source repeats it, so it is sent anyway.
+    is_unstored: bool,
+    forward: Arc<Forward>,
+}
+
+impl Outgoing {
+    pub(crate) fn frame(&self) -> PublishFrame<'_> {
+        let mut frame = self.forward.frame(self.sequence, self.follows);
+        frame.is_late = self.was_held;
+        if self.is_unstored {
+            frame.header.to_mut().is_once = false;
+        }
+        frame
+    }
+}
 
 /// The messages for one shard.
 #[derive(Debug)]
@@ -75,8 +93,11 @@ struct State {
     entries: BTreeMap<u64, Entry>,
     /// The last sequence number. It also grows from one owner to the next.
     last: u64,
-    /// The last sequence number that was taken for the current channel.
-    sent: u64,
+    /// The messages that have not been taken for the current channel, except the `held` ones.
+    unsent: VecDeque<u64>,
+    /// The messages that wait until the store is healthy, and the sessions that published them.
+    held: VecDeque<u64>,
+    held_origins: FxHashSet<u64>,
     /// The sequence number up to which the messages of clients are stored.
     stored: u64,
     /// The last message from the other shard that had to be delivered exactly once.
@@ -112,6 +133,7 @@ struct Entry {
     completion: Option<Completion>,
     /// The commit of its row, if it has one.
     row: Option<JournalToken>,
+    was_held: bool,
 }
 
 impl Link {
@@ -252,6 +274,7 @@ impl Link {
 
     /// Writes a message to the store, unless it is there or may be lost.
     fn store(&self, state: &mut State, sequence: u64) {
+        let positions = state.positions();
         let entry = state.entries.get_mut(&sequence);
         let entry = entry.filter(|entry| entry.row.is_none() && entry.forward.must_not_be_lost());
         let Some(entry) = entry else { return };
@@ -260,7 +283,7 @@ impl Link {
         let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
         ciborium::into_writer(&(now, frame), &mut row).expect("it is written into memory");
         let journal = &self.journal;
-        journal.save_link(self.shard, state.positions());
+        journal.save_link(self.shard, positions);
         state.commit = journal.save_forward(self.shard, sequence, Some(row.into()));
         entry.row = Some(state.commit);
     }
@@ -330,28 +353,59 @@ impl Link {
         self.update(|state| std::mem::take(&mut state.needs_ping).then_some(state.confirmed))
     }
 
-    /// Takes the next messages to send. Returns the commit that they must wait for.
+    /// Takes the next messages to send. Returns the commit that the following one waits for.
+    ///
+    /// While the store is full or failing, a message that needs its row is held back instead, with
+    /// the later ones of its publisher. It would be repeated after a crash.
     pub(crate) fn take(&self, max_bytes: usize, batch: &mut Vec<Outgoing>) -> JournalToken {
-        let state = &mut *self.state.lock();
-        let (mut bytes, mut commit) = (0, JournalToken::COMMITTED);
-        for (sequence, entry) in state.entries.range(state.sent + 1..) {
-            let header = &entry.forward.header;
-            if bytes >= max_bytes || (state.window.len() >= ASIDE_WINDOW && !state.is_full) {
-                break;
+        let (state, mut bytes) = (&mut *self.state.lock(), 0);
+        let is_healthy = self.journal.health() == StoreHealth::Healthy;
+        if is_healthy && !state.held.is_empty() {
+            state.held.append(&mut state.unsent);
+            state.unsent = std::mem::take(&mut state.held);
+            state.held_origins.clear();
+        }
+        while bytes < max_bytes
+            && (state.window.len() < ASIDE_WINDOW || state.is_full)
+            && let Some(sequence) = state.unsent.pop_front()
+        {
+            let Some(entry) = state.entries.get_mut(&sequence) else {
+                continue;
+            };
+            let (header, row) = (&entry.forward.header, entry.row.unwrap_or_default());
+            // The other shard needs these messages in order, so none may pass a held one.
+            let is_unstored =
+                header.is_once && !(state.held.is_empty() && self.journal.is_committed(row));
+            if is_unstored && is_healthy {
+                state.unsent.push_front(sequence);
+                return row;
+            }
+            if (is_unstored && entry.forward.is_repeatable)
+                || header
+                    .origin
+                    .is_some_and(|origin| state.held_origins.contains(&origin))
+            {
+                state.held_origins.extend(header.origin);
+                state.held.push_back(sequence);
+                entry.was_held = true;
+                continue;
             }
             if entry.row.is_some()
                 && entry.completion.is_none()
                 && header.mode == ForwardMode::Client
             {
-                state.window.insert(*sequence);
+                state.window.insert(sequence);
             }
-            if header.is_once {
-                commit = commit.max(entry.row.unwrap_or_default());
-            }
-            batch.push((*sequence, entry.follows, Arc::clone(&entry.forward)));
-            (state.sent, bytes) = (*sequence, bytes + entry.forward.cost());
+            bytes += entry.forward.cost();
+            batch.push(Outgoing {
+                sequence,
+                follows: entry.follows,
+                was_held: entry.was_held,
+                is_unstored,
+                forward: Arc::clone(&entry.forward),
+            });
         }
-        commit
+        JournalToken::COMMITTED
     }
 
     /// Reports the result of a message, and the reply if it is a request.
@@ -435,7 +489,8 @@ impl Link {
     pub(crate) fn set_up(&self) {
         self.update(|state| {
             (state.is_up, state.needs_ping) = (true, true);
-            (state.sent, state.window) = (0, <_>::default());
+            state.unsent = state.entries.keys().copied().collect();
+            (state.held, state.held_origins, state.window) = Default::default();
         });
     }
 
@@ -480,12 +535,14 @@ impl State {
     fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
         let (key, bytes) = (forward.order_key, forward.cost() + ENTRY_BYTES);
         (self.last, self.bytes) = (self.last.max(sequence), self.bytes + bytes);
+        self.unsent.push_back(sequence);
         self.entries.entry(sequence).or_insert(Entry {
             follows: key.and_then(|key| self.last_of_key.insert(key, sequence)),
             forward: Arc::new(forward),
             bytes,
             completion: done,
             row: None,
+            was_held: false,
         })
     }
 }

@@ -272,6 +272,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             #[cfg(feature = "cluster")]
             forward: ForwardOptions {
                 is_retained: retains,
+                is_repeatable: self.session.persister().is_durable(),
                 publisher: publisher.as_ref(),
                 ..ForwardOptions::default()
             },
@@ -312,7 +313,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && self.session.journal().health() == StoreHealth::Full
             && ((retains && !publish.payload.is_empty())
                 || (!self.server.mqtt().routes_only
-                    && self.server.router.would_persist(&publish.topic)))
+                    && self.server.router.would_persist(&publish.topic))
+                // A shard forwards it only when it has stored it.
+                || (publish.qos == QoS::ExactlyOnce
+                    && self.server.router.is_sharded()
+                    && self.session.persister().is_durable()))
     }
 
     fn finish_qos0(
