@@ -10,6 +10,7 @@
 //! | `remote` | The subscribers on other shards, and the queues to them |
 //! | `router` | The part of a publish that concerns other shards |
 //! | `retained` | Makes the retained messages of all shards converge |
+//! | `wills` | Skips a will that a later message of the same device has overtaken |
 //! | `mesh` | The tasks that exchange messages, filters and retained messages with other shards |
 //! | `frames` | The encoding on the channels of `relay` and `mesh` |
 //! | `forwarded` | A connection's publishes that wait for other shards |
@@ -24,6 +25,7 @@ mod relay;
 mod remote;
 mod retained;
 mod router;
+mod wills;
 
 use std::sync::Arc;
 
@@ -40,6 +42,7 @@ use self::remote::{
 pub(crate) use self::remote::{ForwardResult, Forwarded, Peers, RemoteGroup};
 pub(super) use self::retained::RetainedVersions;
 pub(crate) use self::router::{ForwardOptions, Scope};
+pub(crate) use self::wills::WillMark;
 use super::router::Router;
 use super::session::Journal;
 use crate::config::ShareStrategy;

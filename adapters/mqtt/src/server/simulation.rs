@@ -78,8 +78,14 @@ fn publishers() -> Vec<Client> {
             publishes,
         ));
         // One comes back with a new client ID after each fault, and the other never does.
-        clients.push(Client::device(format!("s/back{shard}"), true));
-        clients.push(Client::device(format!("s/gone{shard}"), false));
+        for (kind, retain) in [("", true), ("/live", false)] {
+            clients.push(Client::device(format!("s/back{shard}{kind}"), true, retain));
+            clients.push(Client::device(
+                format!("s/gone{shard}{kind}"),
+                false,
+                retain,
+            ));
+        }
     }
     clients
 }

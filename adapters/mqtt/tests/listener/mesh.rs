@@ -570,6 +570,29 @@ async fn will_from_a_killed_shard_replaces_only_earlier_messages() {
 }
 
 #[tokio::test]
+async fn will_that_is_not_retained_is_skipped_only_after_the_return_of_its_device() {
+    for (next_will, expected) in [("0", &b"12"[..]), ("another device", b"120")] {
+        let mut config = persistent_config();
+        config.stores_all_wills = true;
+        let mut cluster = TestCluster::start(config, 2).await;
+        let mut watcher = subscriber(&cluster, 1, "watcher", "t").await;
+        let options = ConnectOptions::v5(&cluster.id_on(0, "device")).will("t", "0", None);
+        let mut device = cluster.connect(options).await;
+        device.publish_acked("t", b"1").await;
+        let disk = cluster.disks[0].clone();
+        eventually("it is stored", || rows(&disk, Table::Will) == 1).await;
+        cluster.kill_shard(0).await;
+        let options = ConnectOptions::v5(&cluster.id_on(1, "device")).will("t", next_will, None);
+        let mut next = cluster.connect(options).await;
+        next.publish_acked("t", b"2").await;
+        cluster.start_shard(0).await;
+        assert_eq!(consume(&mut watcher, expected.len()).await, expected);
+        eventually("it is handled", || rows(&disk, Table::Will) == 0).await;
+        watcher.assert_silent_for(QUIET_PERIOD).await;
+    }
+}
+
+#[tokio::test]
 async fn concurrent_retained_messages_leave_the_same_one_on_all_shards() {
     let cluster = start(3).await;
     let mut publishers = Vec::new();

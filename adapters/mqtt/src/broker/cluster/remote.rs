@@ -33,6 +33,7 @@ use self::link::{Link, WHOLE_SHARD};
 use self::result::Completion;
 pub(crate) use self::result::{ForwardResult, Forwarded};
 use self::rounds::Rounds;
+use super::wills::{Births, WillMark};
 use crate::broker::router::{FanOut, Message, ShareGroup};
 use crate::broker::session::{Journal, JournalToken};
 use crate::codec::{QoS, TopicFilter};
@@ -73,6 +74,7 @@ pub(crate) struct RemoteGroup {
     peers: Arc<Peers>,
     filters: Arc<RwLock<RemoteFilters>>,
     strategy: ShareStrategy,
+    births: Mutex<Births>,
 }
 
 impl Peers {
@@ -206,11 +208,20 @@ impl RemoteGroup {
             peers: Arc::clone(peers),
             filters: peers.filters(name),
             strategy,
+            births: Mutex::default(),
         }
     }
 
     pub(crate) const fn peers(&self) -> &Arc<Peers> {
         &self.peers
+    }
+
+    /// See [`Births::admits`].
+    pub(crate) fn admits(&self, topic: &[u8], mark: Option<WillMark>) -> bool {
+        mark.is_none_or(|mark| {
+            self.peers.observe(mark.version);
+            self.births.lock().admits(topic, mark)
+        })
     }
 
     /// Counts a new local subscription with a `change` of 1, and one that has ended with -1.
@@ -345,7 +356,8 @@ impl RemoteGroup {
         });
         groups.retain(|own| !assigned.contains_key(own.filter()));
         let subscribed = uncertain | durable | slots as u64;
-        let targets = match fan_out.context.forward.is_retained {
+        let options = &fan_out.context.forward;
+        let targets = match options.is_retained || (options.mark.is_some() && !options.is_will) {
             true => self.peers.others_mask(),
             false => subscribed,
         };
@@ -382,6 +394,7 @@ impl RemoteGroup {
                 is_exclusive: targets.is_power_of_two() && groups.is_empty() && !has_local_sessions,
                 skipped: tracker.map_or_else(Vec::new, |tracker| tracker.skipped_on(shard)),
                 hops: 0,
+                mark: options.mark,
                 is_once: mode == ForwardMode::Client && qos == QoS::ExactlyOnce && has(subscribed),
             };
             let forward = Forward {

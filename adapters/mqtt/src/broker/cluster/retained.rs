@@ -40,6 +40,17 @@ pub(crate) struct RetainedVersions {
     tombstone_bytes: usize,
 }
 
+impl Peers {
+    /// Returns a version with an even tick that no other shard uses.
+    pub(crate) fn next_version(&self) -> u64 {
+        let (micros, own) = (unix_micros(), self.own as u64);
+        let next = |last: u64| micros.max(last / TICK + 1).next_multiple_of(2) * TICK + own;
+        let (clock, order) = (&self.clock, Ordering::Relaxed);
+        let (Ok(last) | Err(last)) = clock.fetch_update(order, order, |last| Some(next(last)));
+        next(last)
+    }
+}
+
 impl RetainedVersions {
     pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self {
@@ -50,19 +61,10 @@ impl RetainedVersions {
         }
     }
 
-    /// Returns a version with an even tick that no other shard uses.
-    fn next(&self) -> u64 {
-        let (micros, own) = (unix_micros(), self.peers.own as u64);
-        let next = |last: u64| micros.max(last / TICK + 1).next_multiple_of(2) * TICK + own;
-        let (clock, order) = (&self.peers.clock, Ordering::Relaxed);
-        let (Ok(last) | Err(last)) = clock.fetch_update(order, order, |last| Some(next(last)));
-        next(last)
-    }
-
     /// Gives a version to a message that has none. Returns whether it replaces the `current` one.
     pub(crate) fn admits(&self, message: &Message, current: Option<&Message>) -> bool {
         if message.version() == 0 {
-            message.set_version(self.next());
+            message.set_version(self.peers.next_version());
         }
         // An expired message leaves a tombstone with its own version.
         let rank = |message: &Message| (message.version(), message.publish().payload.is_empty());
@@ -146,7 +148,7 @@ impl RetainedMessages {
         let Some(versions) = &index.versions else {
             return true;
         };
-        let silent_at = silent_at.unwrap_or_else(|| versions.next());
+        let silent_at = silent_at.unwrap_or_else(|| versions.peers.next_version());
         let current = index.messages.get(will.topic());
         let version = current.map_or(0, |entry| entry.message.version());
         let publisher = current.and_then(|entry| entry.publisher.as_ref());
@@ -216,9 +218,9 @@ mod tests {
     fn versions_follow_a_clock_that_is_ahead() {
         let (ours, theirs) = (versions(0), versions(63));
         theirs.peers.observe(u64::MAX / 2);
-        let first = theirs.next();
+        let first = theirs.peers.next_version();
         ours.peers.observe(first);
-        let (second, concurrent) = (ours.next(), theirs.next());
+        let (second, concurrent) = (ours.peers.next_version(), theirs.peers.next_version());
         assert!(is_later_message(second, first) && is_later_message(concurrent, first));
         assert_ne!(second, concurrent);
         assert!(theirs.peers.others().eq(0..63));

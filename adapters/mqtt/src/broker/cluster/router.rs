@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Audience, RemoteGroup};
+use super::{Audience, RemoteGroup, WillMark};
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{FanOut, Message, Router, ShareGroup, StoredQueues, Trie};
 use crate::codec::TopicName;
@@ -38,6 +38,7 @@ pub(crate) struct ForwardOptions<'a> {
     pub(crate) is_will: bool,
     /// Whether the publisher has a persistent session.
     pub(crate) is_repeatable: bool,
+    pub(crate) mark: Option<WillMark>,
 }
 
 impl Router {
@@ -134,6 +135,9 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         shares: &Trie<Arc<ShareGroup>>,
         has_local_sessions: bool,
     ) -> bool {
+        if !remote.admits(topic, self.context.forward.mark) {
+            return false;
+        }
         let mut groups = Vec::new();
         shares.visit(topic, |matching| {
             groups.extend(matching.iter().map(|(_, group)| group))

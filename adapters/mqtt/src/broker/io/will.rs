@@ -13,7 +13,7 @@ use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
 use super::listener_state::ListenerState;
 #[cfg(feature = "cluster")]
-use crate::broker::cluster::ForwardOptions;
+use crate::broker::cluster::{ForwardOptions, WillMark};
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
@@ -69,7 +69,18 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     let retains = will.retain && !server.mqtt().routes_only;
     let (retained, login) = (server.router.retained(), owner.login());
     #[cfg(feature = "cluster")]
-    if retains && !retained.place_will(&message, &login, owner.silent_at.get().copied()) {
+    let (silent_at, id) = (
+        owner.silent_at.get().copied(),
+        &owner.session().key().client_id,
+    );
+    #[cfg(feature = "cluster")]
+    let mark =
+        (silent_at.filter(|_| !retains)).map(|at| WillMark::new(&will.payload, id, at, true));
+    #[cfg(feature = "cluster")]
+    if (retains && !retained.place_will(&message, &login, silent_at))
+        || (server.router.remote())
+            .is_some_and(|remote| !remote.admits(will.topic.as_bytes(), mark))
+    {
         return count_result(PublishResult::NoSubscriber);
     }
     if retains
@@ -90,6 +101,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
             forward: ForwardOptions {
                 is_retained: retains,
                 is_will: true,
+                mark,
                 publisher: retains.then_some(&login),
                 ..ForwardOptions::default()
             },

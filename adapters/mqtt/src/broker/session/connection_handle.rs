@@ -36,6 +36,9 @@ pub(crate) struct ConnectionHandle {
     /// known to be earlier.
     #[cfg(feature = "cluster")]
     pub(crate) silent_at: OnceLock<u64>,
+    /// In a cluster, a will that is not retained, until the client has published to its topic.
+    #[cfg(feature = "cluster")]
+    pub(crate) birth: parking_lot::Mutex<Option<Box<crate::codec::Will>>>,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -87,6 +90,8 @@ impl ConnectionHandle {
             ended_itself: AtomicBool::new(false),
             #[cfg(feature = "cluster")]
             silent_at: OnceLock::new(),
+            #[cfg(feature = "cluster")]
+            birth: parking_lot::Mutex::default(),
         });
         handle.session.attach(&handle);
         handle

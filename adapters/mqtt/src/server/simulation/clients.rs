@@ -129,16 +129,16 @@ impl Client {
         }
     }
 
-    /// Creates a client with random IDs that keeps its status in the retained message of `topic`.
+    /// Creates a client with random IDs that keeps its status on `topic`, and may `retain` it.
     /// Unless it `reconnects`, it vanishes at the end at the latest.
-    pub(super) fn device(topic: String, reconnects: bool) -> Self {
+    pub(super) fn device(topic: String, reconnects: bool, retain: bool) -> Self {
         let mut client = Self::persistent(String::new(), []);
         (client.connect.clean_start, client.reconnects) = (true, reconnects);
         client.connect.will = Some(Will {
             topic: TopicName::parse(&topic).unwrap(),
             payload: Bytes::from_static(b"offline"),
             qos: QoS::AtLeastOnce,
-            retain: true,
+            retain,
             properties: WillProperties::default(),
         });
         client
@@ -155,7 +155,8 @@ impl Client {
             }
             if let Some(connection) = Connection::open(&world, gateway, &self.connect).await {
                 if let Some(will) = &self.connect.will {
-                    let online = message(will.topic.as_str(), "online", QoS::AtLeastOnce, true);
+                    let online =
+                        message(will.topic.as_str(), "online", QoS::AtLeastOnce, will.retain);
                     (self.script, self.unacknowledged) =
                         ([Step::Publish(online)].into(), [].into());
                 }

@@ -122,6 +122,7 @@ impl ReceivedMessage<'_> {
             origin: header.origin.map(|number| number | FOREIGN_SESSION),
             forward: ForwardOptions {
                 scope: Scope::Forwarded(&header.audience),
+                mark: header.mark,
                 ..context.forward
             },
             ..context

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::broker::auth::ClientLogin;
+use crate::broker::cluster::WillMark;
 use crate::broker::router::Message;
 use crate::broker::store::rows::{MessageRow, PublisherRow};
 use crate::codec::QoS;
@@ -59,6 +60,8 @@ pub(crate) struct Header {
     /// shard stores its sequence number with the copies.
     #[serde(rename = "q")]
     pub(crate) is_once: bool,
+    #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mark: Option<WillMark>,
 }
 
 /// The subscriptions of a shard that get a forwarded message.
