@@ -88,14 +88,8 @@ async fn run(
 ) -> Result<DrainReport, RunError> {
     let (host, data_dir) = Host::claim(&config, manager, &stop)?;
     #[cfg(feature = "cluster")]
-    if config.cluster.is_some() {
-        return Box::pin(crate::cluster::run(
-            host,
-            sockets,
-            &data_dir,
-            Box::new(ready),
-        ))
-        .await;
+    if let Some(cluster) = crate::cluster::Cluster::new(Arc::clone(&config)) {
+        return Box::pin(cluster.run(host, sockets, &data_dir, Box::new(ready))).await;
     }
     let result = Box::pin(process::run_standalone(host, sockets, Box::new(ready))).await;
     drop(data_dir);

@@ -8,16 +8,16 @@ use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
-use weida_bridge::cluster::{LogError, ReplicatedLog};
+use weida_bridge::cluster::ReplicatedLog;
 
-use crate::Profile;
 use crate::record::{Kind, Record};
+use crate::{ClusterError, Profile, unavailable};
 
 /// A change in a shard's log. Later ones compare as greater.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// See [`Profile::generation`].
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The position of the change's last record, or 0 for none.
     pub(crate) sequence: u64,
     /// The writer of that record, which tells it from one that has replaced it.
@@ -40,23 +40,18 @@ impl Checkpoints {
     ///
     /// # Errors
     /// Fails if the log is unavailable.
-    pub async fn verify(self, log: &dyn ReplicatedLog) -> Result<Option<u64>, LogError> {
+    pub async fn verify(self, log: &dyn ReplicatedLog) -> Result<Option<u64>, ClusterError> {
         let bounds = log.bounds().await?;
-        let Some((
-            last,
-            Profile {
-                generation, origin, ..
-            },
-        )) = last_profile(log, &bounds).await?
-        else {
+        let Some((last, profile)) = last_profile(log, &bounds).await? else {
             return Ok((bounds.end == 1 && self.known == Checkpoint::default()).then_some(0));
         };
+        let generation = profile.generation;
         let mut is_intact = bounds.start <= last.base;
         let checkpoints = self.copy.into_iter().chain([self.known]);
         for checkpoint in checkpoints.filter(|checkpoint| checkpoint.generation >= generation) {
             let at = checkpoint.sequence;
             is_intact &= checkpoint.generation == generation && at < bounds.end;
-            is_intact &= [0, origin].contains(&checkpoint.origin);
+            is_intact &= [0, profile.origin].contains(&checkpoint.origin);
             if is_intact && at >= bounds.start {
                 let found = log.read(at).await?.into_iter().next();
                 let (_, bytes) = found
@@ -70,22 +65,21 @@ impl Checkpoints {
     }
 
     /// Returns a generation that supersedes these checkpoints, and those of all other gateways.
-    #[must_use]
-    pub fn next_generation(self) -> u64 {
+    pub(crate) fn next_generation(self) -> u64 {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         now.max(self.known.generation + 1)
     }
 }
 
-fn missing(sequence: u64) -> LogError {
-    LogError::Unavailable(format!("record {sequence} is missing"))
+pub(crate) fn missing(sequence: u64) -> ClusterError {
+    unavailable(format!("record {sequence} is missing"))
 }
 
 /// Returns the last claim, heartbeat or release in a shard's log, with the profile of its writer.
 pub(crate) async fn last_profile(
     log: &dyn ReplicatedLog,
     bounds: &Range<u64>,
-) -> Result<Option<(Record, Profile)>, LogError> {
+) -> Result<Option<(Record, Profile)>, ClusterError> {
     // The search goes backwards, in windows that double.
     let (mut end, mut window) = (bounds.end, 1);
     while end > bounds.start {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::identity;
+use std::fmt::Debug;
 use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,29 +12,22 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{Instrument as _, info, warn};
-use weida_bridge::BoxFuture;
 use weida_bridge::cluster::ReplicatedLog;
+use weida_bridge::{BoxFuture, Store};
 
-use crate::announcer::announce;
-use crate::members_log::{Announcement, Phase, Role};
-use crate::roster::{Roster, SharedRoster};
-use crate::shard::{LocalShard, ShardTask};
+use crate::members_log::{Announcement, Phase};
+use crate::roster::Roster;
+use crate::shard::LocalShard;
 use crate::view::View;
-use crate::{
-    Checkpoints, ClusterError, ClusterStatus, Links, OwnedShard, PAUSE, Profile, SHARDS_SETTING,
-    ShardStorage,
-};
+use crate::{Checkpoints, ClusterError, ClusterStatus, Links, PAUSE, Profile, SHARDS_SETTING};
 
 /// How long a gateway that leaves keeps a shard whose follower has not caught up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a gateway tries to announce that it has left. The others notice it anyway.
 const LEFT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The pause between two looks at the local shards while no takeover is expected.
-const IDLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The number of leases without an owner after which every gateway follows a shard. Its standby is
 /// then stuck, for example on a disk that hangs.
@@ -65,22 +59,51 @@ pub struct Coordinator {
     pub status: watch::Sender<ClusterStatus>,
 }
 
-/// The reason why a [`Coordinator`] has stopped.
-#[derive(Debug, thiserror::Error)]
-#[error("{}{error}", shard.map(|shard| format!("shard {shard}: ")).unwrap_or_default())]
-pub struct CoordinatorError {
-    /// The shard that has failed, if it was one.
-    pub shard: Option<usize>,
-    /// The failure.
-    pub error: ClusterError,
+/// The source of the shards' logs and local copies.
+pub trait ShardStorage: Send + Sync + Debug {
+    /// Returns the shard's log.
+    ///
+    /// # Errors
+    /// Fails if the log's settings are invalid.
+    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError>;
+
+    /// Replaces the shard's local copy with an empty one. The earlier copy may still be closing.
+    /// Save the checkpoints in [`Coordinator::status`] before it is deleted.
+    fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>>;
+}
+
+/// A shard that this gateway has taken over.
+#[derive(Debug)]
+pub struct OwnedShard {
+    /// The shard's number.
+    pub index: usize,
+    /// A number that is higher for each new owner: the position of its claim in the shard's log,
+    /// plus 2³² times the log's [generation](Profile::generation).
+    pub epoch: u64,
+    /// The replicated store.
+    pub store: Arc<dyn Store>,
+    /// Is cancelled when the gateway should drain the shard, and then drop `release`.
+    pub hand_over: CancellationToken,
+    /// Commits the queued writes and releases the log when it is dropped.
+    pub release: DropGuard,
+}
+
+/// The state that a running coordinator shares with its announcer and the tasks of its shards.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) coordinator: Coordinator,
+    pub(crate) roster: Mutex<Roster>,
+    /// Wakes the coordinator.
+    pub(crate) changed: Notify,
+    /// Wakes the announcer.
+    pub(crate) urgent: Notify,
+    pub(crate) owned: mpsc::Sender<OwnedShard>,
+    pub(crate) leave: CancellationToken,
 }
 
 /// The state of a running coordinator.
 struct Driver<'a, W> {
-    coordinator: &'a Coordinator,
-    membership: Arc<SharedRoster>,
-    owned: mpsc::Sender<OwnedShard>,
-    leave: CancellationToken,
+    shared: &'a Arc<Shared>,
     has_joined: bool,
     leaving_since: Option<Instant>,
     /// Since when other gateways have been easier to reach than this one.
@@ -88,7 +111,7 @@ struct Driver<'a, W> {
     /// The problem that was logged last.
     problem: Option<String>,
     /// The first failure of a follower, which is returned once all shards are released.
-    failure: Option<CoordinatorError>,
+    failure: Option<ClusterError>,
     local: BTreeMap<usize, Arc<LocalShard>>,
     /// The shards without an owner, and since when.
     unowned_since: BTreeMap<usize, Instant>,
@@ -115,7 +138,7 @@ impl Coordinator {
         self,
         owned: mpsc::Sender<OwnedShard>,
         leave: CancellationToken,
-    ) -> Result<(), CoordinatorError> {
+    ) -> Result<(), ClusterError> {
         Box::pin(self.run_as(rand::random(), identity, owned, leave)).await
     }
 
@@ -126,26 +149,27 @@ impl Coordinator {
         wrap: impl Fn(Task) -> Task,
         owned: mpsc::Sender<OwnedShard>,
         leave: CancellationToken,
-    ) -> Result<(), CoordinatorError> {
+    ) -> Result<(), ClusterError> {
         (self.profile.settings).insert(SHARDS_SETTING.into(), self.shards.to_string());
         self.profile.member_id = Some(id);
+        let mut saved = self.status.borrow().checkpoints.clone();
+        saved.resize(self.shards, Checkpoints::default());
         let own = Announcement {
             id,
             profile: self.profile.clone(),
+            checkpoints: saved.clone(),
             ..Announcement::default()
         };
-        let mut saved = self.status.borrow().checkpoints.clone();
-        saved.resize(self.shards, Checkpoints::default());
-        let membership = Arc::new(SharedRoster {
-            roster: Mutex::new(Roster::new(own, saved.clone(), self.lease, Instant::now())),
+        let shared = &Arc::new(Shared {
+            roster: Mutex::new(Roster::new(own, self.lease)),
+            coordinator: self,
             changed: Notify::new(),
             urgent: Notify::new(),
-        });
-        let mut driver = Driver {
-            coordinator: &self,
-            membership: Arc::clone(&membership),
             owned,
             leave: leave.child_token(),
+        });
+        let mut driver = Driver {
+            shared,
             has_joined: false,
             leaving_since: None,
             cut_off_since: None,
@@ -157,26 +181,22 @@ impl Coordinator {
             wrap,
         };
         // Only this gateway may know of the last changes, even if it is not to follow their shard.
-        for index in (0..self.shards).filter(|index| saved[*index] != Checkpoints::default()) {
+        for index in (0..saved.len()).filter(|index| saved[*index] != Checkpoints::default()) {
             driver.start(index).stop.cancel();
         }
-        let announcer = announce(&self.members_log, &*self.storage, self.shards, &membership);
-        let mut announcer = pin!(announcer);
+        let mut announcer = pin!(shared.announce());
         let result = tokio::select! {
             biased;
             result = driver.run() => result,
-            Err(error) = &mut announcer => return Err(CoordinatorError { shard: None, error }),
+            Err(error) = &mut announcer => return Err(error),
         };
-        driver.update_own(&mut membership.roster.lock());
-        let checkpoints = membership.roster.lock().checkpoints.clone();
-        (self.status).send_modify(|status| status.checkpoints = checkpoints);
+        driver.update_own(&mut shared.roster.lock());
+        let checkpoints = shared.roster.lock().own.checkpoints.clone();
+        (shared.coordinator.status).send_modify(|status| status.checkpoints = checkpoints);
         // A gateway that may still be serving must not delay its error.
-        if (driver.local.is_empty() || !driver.has_joined)
-            && !result.as_ref().is_err_and(|error| error.shard.is_some())
-            && membership.roster.lock().has_announced
-        {
-            membership.roster.lock().set_own(Phase::Left, Vec::new());
-            membership.urgent.notify_one();
+        if (result.is_ok() || !driver.has_joined) && shared.roster.lock().has_announced {
+            shared.roster.lock().set_own(Phase::Left, Vec::new());
+            shared.urgent.notify_one();
             drop(timeout(LEFT_TIMEOUT, announcer).await);
         }
         result.and_then(|()| driver.failure.map_or(Ok(()), Err))
@@ -184,29 +204,24 @@ impl Coordinator {
 }
 
 impl<W: Fn(Task) -> Task> Driver<'_, W> {
-    async fn run(&mut self) -> Result<(), CoordinatorError> {
+    async fn run(&mut self) -> Result<(), ClusterError> {
+        let shared = self.shared;
         loop {
-            let pause = self.reconcile(Instant::now());
-            let pause = pause.map_err(|error| CoordinatorError { shard: None, error })?;
-            let is_leaving = self.leaving_since.is_some();
-            if is_leaving && self.local.is_empty() {
+            self.reconcile(Instant::now())?;
+            if self.leaving_since.is_some() && self.local.is_empty() {
                 return Ok(());
             }
             tokio::select! {
                 biased;
-                Some(ended) = self.tasks.join_next() => {
-                    let (index, result) = match ended {
-                        Ok(ended) => ended,
-                        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-                        // The runtime is shutting down.
-                        Err(_) => return Ok(()),
-                    };
-                    self.remove(index, result)?;
-                }
-                () = self.leave.cancelled(), if !is_leaving => {}
-                () = self.owned.closed(), if !is_leaving => self.leave.cancel(),
-                () = self.membership.changed.notified() => {}
-                () = sleep(pause) => {}
+                Some(ended) = self.tasks.join_next() => match ended {
+                    Ok((index, result)) => self.remove(index, result)?,
+                    Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                    // The runtime is shutting down.
+                    Err(error) => return Err(ClusterError::LeaseExpired(error.to_string())),
+                },
+                () = shared.leave.cancelled(), if self.leaving_since.is_none() => {}
+                () = shared.changed.notified() => {}
+                () = sleep(PAUSE) => {}
             }
         }
     }
@@ -216,35 +231,35 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
         &mut self,
         index: usize,
         result: Result<(), ClusterError>,
-    ) -> Result<(), CoordinatorError> {
-        self.update_own(&mut self.membership.roster.lock());
+    ) -> Result<(), ClusterError> {
+        self.update_own(&mut self.shared.roster.lock());
         let local = self.local.remove(&index);
         if let Err(error) = result {
-            let shard = Some(index);
-            let failure = CoordinatorError { shard, error };
+            let failure = ClusterError::Shard(index, Box::new(error));
             if local.is_some_and(|local| local.is_owner()) {
                 return Err(failure);
             }
             self.failure.get_or_insert(failure);
-            self.leave.cancel();
+            self.shared.leave.cancel();
         }
         Ok(())
     }
 
-    /// Acts on the current announcements, and returns when to do so again at the latest.
-    fn reconcile(&mut self, now: Instant) -> Result<Duration, ClusterError> {
-        let membership = Arc::clone(&self.membership);
-        let roster = &mut *membership.roster.lock();
-        if self.leave.is_cancelled() {
+    /// Acts on the current announcements.
+    fn reconcile(&mut self, now: Instant) -> Result<(), ClusterError> {
+        let (shared, coordinator) = (self.shared, &self.shared.coordinator);
+        let roster = &mut *shared.roster.lock();
+        if shared.leave.is_cancelled() || shared.owned.is_closed() {
+            shared.leave.cancel();
             self.leaving_since.get_or_insert(now);
         } else {
             self.has_joined |= roster.may_join()?;
         }
-        let notes = self.coordinator.notes.borrow().clone();
-        roster.set_links(&*self.coordinator.links, notes);
+        let notes = coordinator.notes.borrow().clone();
+        roster.set_links(&*coordinator.links, notes, now);
         self.update_own(roster);
         self.update_problem(roster);
-        let view = View::new(roster, self.coordinator.shards);
+        let view = View::new(roster);
         self.cut_off_since = view.is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
         match self.leaving_since {
             Some(since) => self.give_up_shards(&view, since + CATCH_UP_TIMEOUT <= now),
@@ -256,28 +271,21 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
             }
             None => {}
         }
-        let mut status = view.status(self.has_joined, self.problem.clone());
-        status.checkpoints.clone_from(&roster.checkpoints);
-        for shard in &mut status.shards {
-            shard.is_copy_unused = self.leaving_since.is_none()
-                && view.is_owned(shard.index)
-                && !self.local.contains_key(&shard.index);
+        let status = view.status(self.has_joined, self.problem.clone());
+        let is_unused = |index: &usize| view.is_owned(*index) && !self.local.contains_key(index);
+        let unused = Vec::from_iter((0..coordinator.shards).filter(is_unused));
+        if *coordinator.status.borrow() != status {
+            coordinator.status.send_replace(status);
         }
-        (self.coordinator.status).send_if_modified(|current| {
-            let is_modified = *current != status;
-            *current = status;
-            is_modified
-        });
-        let is_idle = view.is_connected() && self.local.keys().all(|index| view.is_owned(*index));
+        // A gateway that leaves keeps its copies.
+        for index in unused.into_iter().filter(|_| self.leaving_since.is_none()) {
+            roster.own.checkpoints[index].copy = None;
+        }
         self.update_own(roster);
         if roster.is_urgent {
-            membership.urgent.notify_one();
+            shared.urgent.notify_one();
         }
-        let catching_up = Role::Follower {
-            is_caught_up: false,
-        };
-        let is_idle = is_idle && (roster.own.shards.iter()).all(|shard| shard.role != catching_up);
-        Ok(if is_idle { IDLE_PAUSE } else { PAUSE })
+        Ok(())
     }
 
     fn update_own(&self, roster: &mut Roster) {
@@ -312,9 +320,9 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
 
     fn follow_shards(&mut self, view: &View<'_>, now: Instant) {
         (self.unowned_since).retain(|index, _| !view.is_owned(*index) && !view.is_lost(*index));
-        let lease = self.coordinator.lease;
+        let lease = self.shared.coordinator.lease;
         let is_cut_off = self.cut_off_since.is_some_and(|since| since + lease <= now);
-        for index in 0..self.coordinator.shards {
+        for index in 0..self.shared.coordinator.shards {
             let is_stuck = !view.is_owned(index) && {
                 let since = *self.unowned_since.entry(index).or_insert(now);
                 since + lease * STUCK_LEASES <= now
@@ -331,8 +339,9 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
                 {
                     hand_over(index, local, "unreachable");
                 }
-                Some(local) if view.is_lost(index) => local.stop.cancel(),
-                Some(local) if view.is_relieved(index) => local.stop.cancel(),
+                Some(local) if view.is_lost(index) || view.is_relieved(index) => {
+                    local.stop.cancel();
+                }
                 Some(local) if !view.is_owned(index) => local.poll.notify_one(),
                 None | Some(_) => {}
             }
@@ -341,18 +350,8 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
 
     fn start(&mut self, index: usize) -> Arc<LocalShard> {
         let local = Arc::clone(self.local.entry(index).or_default());
-        let task = ShardTask {
-            index,
-            local: Arc::clone(&local),
-            storage: Arc::clone(&self.coordinator.storage),
-            profile: self.coordinator.profile.clone(),
-            lease: self.coordinator.lease,
-            log_slack: self.coordinator.log_slack,
-            membership: Arc::clone(&self.membership),
-            owned: self.owned.clone(),
-            leave: self.leave.clone(),
-        };
-        let task = async move { (index, task.run().await) };
+        let (shared, own) = (Arc::clone(self.shared), Arc::clone(&local));
+        let task = async move { (index, shared.run_shard(index, &own).await) };
         (self.tasks).spawn((self.wrap)(Box::pin(task.in_current_span())));
         local
     }

@@ -2,10 +2,10 @@
 //!
 //! # One shard
 //!
-//! A shard is a store with its own [`ReplicatedLog`]. Its [`Owner`] appends the store's changes to
-//! the log. A standby ([`Member::take_over`]) applies the log to a local copy, and takes over when
+//! A shard is a store with its own [`ReplicatedLog`]. Its owner appends the store's changes to
+//! the log. A standby applies the log to a local copy, and takes over when
 //! the owner releases the log, falls silent, or is known to have ended: it
-//! [has been restarted](Profile::lock_id), or its [port is closed](Link::Closed).
+//! [has been restarted](Profile::lock_id), or its [port is closed](Links::is_closed).
 //!
 //! ```text
 //!            the log is empty, released, or silent for the lease;
@@ -31,13 +31,13 @@
 //!
 //! The members log only decides who follows a shard and when it is handed over. If that log is
 //! unavailable or lost, owners keep serving, and followers still take over. If a shard's log has
-//! lost changes, which [`Checkpoints`] show, the shard has no owner until [`Member::restore`].
+//! lost changes, which [`Checkpoints`] show, the shard has no owner until a [`Restore`].
 
-mod announcer;
 mod checkpoint;
 mod compaction;
 mod coordinator;
 mod members_log;
+mod offline;
 mod owner;
 mod placement;
 mod record;
@@ -46,7 +46,6 @@ mod shard;
 #[cfg(test)]
 mod simulation;
 mod standby;
-mod status;
 mod store;
 mod view;
 
@@ -55,42 +54,62 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{Store, StoreError};
 
 pub use self::checkpoint::{Checkpoint, Checkpoints};
-pub use self::coordinator::{Coordinator, CoordinatorError};
-pub use self::members_log::set_shard_count;
-pub use self::owner::Owner;
-pub use self::roster::{Link, Links};
-pub use self::shard::{OwnedShard, ShardStorage};
-pub use self::status::{
-    ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus, Status, StatusCell,
-};
+pub use self::coordinator::{Coordinator, OwnedShard, ShardStorage};
+pub use self::offline::{Restore, erase, read_log, retry, wait_for_silence};
+pub use self::roster::Links;
+pub use self::view::ClusterStatus;
 
-/// The key in [`Profile::settings`] of the number of shards. A [`Coordinator`] adds it by itself.
-pub const SHARDS_SETTING: &str = "`cluster.shards`";
+/// The key in [`Profile::settings`] of the number of shards.
+const SHARDS_SETTING: &str = "`cluster.shards`";
 
 /// The pause before a failed operation is repeated, and between two reads of an idle log.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Returns the time between two heartbeats of a shard's owner, and between two announcements of a
+/// gateway. The takeover after a kill waits for one of each to be missed.
+fn heartbeat_interval(lease: Duration) -> Duration {
+    Duration::from_secs(1).clamp(lease / 20, lease / 10)
+}
+
 /// One gateway's part in one shard.
 #[derive(Debug)]
-pub struct Member {
-    /// The log that all gateways share.
-    pub log: Arc<dyn ReplicatedLog>,
-    /// The local copy of the store. Its previous contents are deleted.
-    pub copy: Arc<dyn Store>,
-    /// The name and the settings that this gateway announces.
-    pub profile: Profile,
+struct Member {
+    log: Arc<dyn ReplicatedLog>,
+    /// The local copy of the store.
+    copy: Arc<dyn Store>,
+    profile: Profile,
     /// How long the log must be silent before a standby takes over.
-    pub lease: Duration,
-    /// The size in bytes that the log may have beyond twice the size of the store.
-    pub log_slack: u64,
-    /// Where the gateway's role is reported.
-    pub status: Arc<StatusCell>,
+    lease: Duration,
+    /// See [`Coordinator::log_slack`].
+    log_slack: u64,
+    status: Arc<Mutex<Status>>,
+}
+
+/// The state of a [`Member`].
+#[derive(Debug, Clone, Default)]
+struct Status {
+    /// The number of the last record that the local copy contains.
+    position: u64,
+    /// The number of records that the local copy lacked when it was last compared with the log.
+    lag: u64,
+    /// Why the log cannot be read or written at the moment.
+    problem: Option<String>,
+    /// Whether the local copy is complete, and at most a tenth of the lease behind the log.
+    is_caught_up: bool,
+    /// The position of this gateway's claim, unless another record is known to be there.
+    claim: Option<u64>,
+    /// The last change in the local copy.
+    checkpoint: Checkpoint,
+    /// Whether the local copy has all earlier changes. `None` until the previous copy is deleted.
+    is_complete: Option<bool>,
+    /// Whether the log has lost acknowledged changes.
+    is_lost: bool,
 }
 
 /// The description of a gateway in its claims, heartbeats and announcements.
@@ -109,7 +128,7 @@ pub struct Profile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member_id: Option<u64>,
     /// When an operator last replaced the shard's log or accepted its loss, in seconds since the
-    /// Unix epoch. Each owner inherits it from the previous one, unless its own is higher.
+    /// Unix epoch. Each owner inherits it from the previous one.
     #[serde(default)]
     pub generation: u64,
     /// A random number that tells the shard's log from one that has replaced it. The first owner
@@ -179,10 +198,16 @@ pub enum ClusterError {
         /// The number that the cluster has recorded.
         theirs: usize,
     },
+    /// A gateway runs, although the operation needs all of them to be stopped.
+    #[error("the gateway {0} is active; stop all gateways of the cluster first")]
+    Active(String),
+    /// One shard has failed.
+    #[error("shard {0}")]
+    Shard(usize, #[source] Box<Self>),
     /// A record cannot be decoded.
     #[error("record {0} of the cluster log is from a later release; upgrade this gateway")]
     Unreadable(u64),
-    /// The servers or the existing log do not fit the configuration.
+    /// The log is unavailable, or does not fit the configuration.
     #[error(transparent)]
     Log(#[from] LogError),
     /// The local copy has failed.
@@ -193,49 +218,16 @@ pub enum ClusterError {
 impl ClusterError {
     /// Returns whether the gateway should join again as a standby. Otherwise it needs an operator.
     #[must_use]
-    pub const fn should_rejoin(&self) -> bool {
-        matches!(
-            self,
-            Self::Overtaken | Self::LeaseExpired(_) | Self::Replaced
-        )
-    }
-}
-
-/// The reason why one step of reading or writing a log failed.
-enum Failure {
-    Retry(String),
-    Fatal(ClusterError),
-}
-
-impl From<ClusterError> for Failure {
-    fn from(error: ClusterError) -> Self {
-        Self::Fatal(error)
-    }
-}
-
-impl From<LogError> for Failure {
-    fn from(error: LogError) -> Self {
-        match error {
-            LogError::Unavailable(problem) => Self::Retry(problem),
-            LogError::Incompatible(_) => Self::Fatal(ClusterError::Log(error)),
+    pub fn should_rejoin(&self) -> bool {
+        match self {
+            Self::Overtaken | Self::LeaseExpired(_) | Self::Replaced => true,
+            Self::Shard(_, error) => error.should_rejoin(),
+            _ => false,
         }
     }
 }
 
-/// Deletes all rows in `range`.
-///
-/// # Errors
-/// Returns the store's error.
-pub async fn clear(store: &dyn Store, range: KeyRange) -> Result<(), StoreError> {
-    loop {
-        let rows = store.scan(range.clone(), 256).await?;
-        if rows.is_empty() {
-            return Ok(());
-        }
-        let keys = rows.into_iter().map(|(key, _)| key);
-        store
-            .batch(keys.fold(Batch::new(), Batch::delete))
-            .await?
-            .await?;
-    }
+/// Returns an error after which the operation is repeated.
+fn unavailable(problem: impl Into<String>) -> ClusterError {
+    ClusterError::Log(LogError::Unavailable(problem.into()))
 }

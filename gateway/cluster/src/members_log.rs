@@ -1,31 +1,36 @@
 //! The log in which gateways announce themselves. Its records are JSON.
 //!
-//! Only the recent records matter. Each of them repeats the number of shards, so that the log
-//! remembers it while all gateways are stopped.
+//! Only the recent records matter. An append succeeds only if its gateway has read all earlier
+//! ones.
 
-use std::sync::Arc;
+use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
-use weida_bridge::cluster::{LogError, ReplicatedLog};
+use weida_bridge::cluster::{LogError, PRIMARY_SHARD};
 
 use crate::checkpoint::last_profile;
-use crate::{Checkpoint, ClusterError, PAUSE, Profile, SHARDS_SETTING};
+use crate::coordinator::Shared;
+use crate::{Checkpoints, ClusterError, PAUSE, Profile, SHARDS_SETTING};
 
 /// The number of records that a purge keeps, and the number of records between two purges.
 const KEPT_RECORDS: u64 = 128;
 
 /// How often a record that exists is requested in vain before it is skipped.
-const MAX_MISSES: u32 = 10;
+const MAX_REJECTIONS: u32 = 10;
 
-/// How often [`set_shard_count`] tries, which is enough to outlast an election.
-const MAX_ATTEMPTS: u32 = 50;
+/// The longest random pause after another gateway's append came first.
+const MAX_JITTER: Duration = Duration::from_millis(20);
 
 /// The state of one gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Announcement {
+    /// The position for which the record was written. At any other position, it is ignored.
+    pub(crate) sequence: u64,
     /// A random number that identifies the gateway's process.
     pub(crate) id: u64,
     pub(crate) profile: Profile,
@@ -33,8 +38,8 @@ pub(crate) struct Announcement {
     pub(crate) shards: Vec<ShardReport>,
     /// The IDs of the gateways that it is connected to. `None` with one shard, which needs none.
     pub(crate) reaches: Option<Vec<u64>>,
-    /// The last change of each shard that it knows of.
-    pub(crate) checkpoints: Vec<Checkpoint>,
+    /// The last change of each shard that it knows of, and the last one in its copy.
+    pub(crate) checkpoints: Vec<Checkpoints>,
     /// See [`Coordinator::notes`](crate::Coordinator::notes).
     pub(crate) notes: serde_json::Value,
 }
@@ -63,7 +68,6 @@ pub(crate) struct ShardReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
     /// Whether the log has lost acknowledged changes.
-    #[serde(default)]
     pub(crate) is_lost: bool,
 }
 
@@ -73,142 +77,115 @@ pub(crate) enum Role {
     Owner { epoch: u64, is_releasing: bool },
 }
 
-#[derive(Serialize, Deserialize)]
-struct MembersRecord {
-    /// The position for which the record was written. At any other position, it is ignored.
-    sequence: u64,
-    shard_count: usize,
-    member: Option<Announcement>,
-}
-
 /// A position in the members log.
-#[derive(Debug)]
-pub(crate) struct Cursor {
-    log: Arc<dyn ReplicatedLog>,
+#[derive(Debug, Default)]
+struct Cursor {
+    /// The number of the next record, or 0 before the first read.
     next: u64,
-    misses: u32,
-    /// The number of shards in the last record that was read.
-    pub(crate) shard_count: Option<usize>,
+    /// How often an append has found that position taken.
+    rejections: u32,
 }
 
 impl Cursor {
-    /// Reads the log to its end, and returns the announcements in it.
-    pub(crate) async fn open(
-        log: Arc<dyn ReplicatedLog>,
-    ) -> Result<(Self, Vec<Announcement>), LogError> {
-        let bounds = log.bounds().await?;
-        let mut cursor = Self {
-            log,
-            next: (bounds.start).max(bounds.end.saturating_sub(2 * KEPT_RECORDS)),
-            misses: 0,
-            shard_count: None,
-        };
-        let mut history = Vec::new();
-        while cursor.next < bounds.end {
-            let before = cursor.next;
-            history.extend(cursor.read().await?);
-            if cursor.next == before {
-                if cursor.recover().await? {
-                    break;
+    const fn move_to(&mut self, next: u64) {
+        (self.next, self.rejections) = (next, 0);
+    }
+}
+
+impl Shared {
+    /// Reads and appends announcements until it has announced that this gateway has left.
+    pub(crate) async fn announce(&self) -> Result<(), ClusterError> {
+        let mut rng = StdRng::seed_from_u64(self.roster.lock().own.id);
+        let mut cursor = Cursor::default();
+        loop {
+            let step = async {
+                self.read_announcements(&mut cursor).await?;
+                self.check_shard_count().await?;
+                self.append_announcement(&mut cursor).await
+            };
+            match step.await {
+                Ok(Some(Phase::Left)) => return Ok(()),
+                Ok(_) if cursor.rejections > 0 => {
+                    sleep(rng.random_range(Duration::ZERO..MAX_JITTER)).await;
                 }
-                sleep(PAUSE).await;
+                Ok(_) => drop(timeout(PAUSE, self.urgent.notified()).await),
+                Err(ClusterError::Log(LogError::Unavailable(problem))) => {
+                    self.roster.lock().failed(problem);
+                    sleep(PAUSE).await;
+                }
+                Err(error) => return Err(error),
             }
         }
-        Ok((cursor, history))
     }
 
-    /// Returns the next announcements. It skips records that it cannot decode, so that a later
-    /// release cannot stop this one.
-    pub(crate) async fn read(&mut self) -> Result<Vec<Announcement>, LogError> {
-        let mut announcements = Vec::new();
-        for (sequence, bytes) in self.log.read(self.next).await? {
-            (self.next, self.misses) = (sequence + 1, 0);
-            let record = serde_json::from_slice::<MembersRecord>(&bytes).ok();
-            if let Some(record) = record.filter(|record| record.sequence == sequence) {
-                self.shard_count = Some(record.shard_count);
-                announcements.extend(record.member);
+    /// Passes the next announcements to the roster. It skips records that it cannot decode, so that
+    /// a later release cannot stop this one.
+    async fn read_announcements(&self, cursor: &mut Cursor) -> Result<(), LogError> {
+        let log = &self.coordinator.members_log;
+        if cursor.next == 0 {
+            let bounds = log.bounds().await?;
+            cursor.move_to((bounds.start).max(bounds.end.saturating_sub(2 * KEPT_RECORDS)));
+        }
+        for (sequence, bytes) in log.read(cursor.next).await? {
+            cursor.move_to(sequence + 1);
+            let record = serde_json::from_slice::<Announcement>(&bytes).ok();
+            if let Some(announcement) = record.filter(|record| record.sequence == sequence) {
+                self.roster.lock().observe(announcement, Instant::now());
+                self.changed.notify_one();
             }
         }
-        Ok(announcements)
+        // The record that has taken the position was not returned, so the log may have lost it.
+        if cursor.rejections > 0 {
+            let bounds = log.bounds().await?;
+            if bounds.end < cursor.next || bounds.is_empty() || cursor.rejections >= MAX_REJECTIONS
+            {
+                cursor.move_to(bounds.end);
+                self.roster.lock().skipped_records();
+            }
+        }
+        Ok(())
     }
 
-    /// Appends a record if all earlier ones have been read, and returns whether it did.
-    pub(crate) async fn append(
-        &mut self,
-        shard_count: usize,
-        member: Option<Announcement>,
-    ) -> Result<bool, LogError> {
-        let sequence = self.next;
-        let record = MembersRecord {
-            sequence,
-            shard_count,
-            member,
+    /// Compares the number of shards with that of the last owner of shard 0, unless an announcement
+    /// has confirmed it. This precedes the first announcement, so none has a wrong number.
+    async fn check_shard_count(&self) -> Result<(), ClusterError> {
+        if self.roster.lock().has_confirmed_settings {
+            return Ok(());
+        }
+        let log = self.coordinator.storage.log(PRIMARY_SHARD)?;
+        let last = last_profile(&*log, &log.bounds().await?).await?;
+        let stored = last.and_then(|(_, last)| last.settings.get(SHARDS_SETTING)?.parse().ok());
+        let ours = self.coordinator.shards;
+        if let Some(theirs) = stored.filter(|theirs| *theirs != ours) {
+            return Err(ClusterError::ShardCount { ours, theirs });
+        }
+        self.roster.lock().has_confirmed_settings = true;
+        Ok(())
+    }
+
+    /// Appends an announcement if one is due. Returns the committed phase.
+    async fn append_announcement(
+        &self,
+        cursor: &mut Cursor,
+    ) -> Result<Option<Phase>, ClusterError> {
+        let (log, sequence, sent_at) = (&self.coordinator.members_log, cursor.next, Instant::now());
+        let Some(own) = self.roster.lock().take_due(sequence, sent_at) else {
+            return Ok(None);
         };
-        let bytes = serde_json::to_vec(&record).expect("the keys are strings");
-        if !self.log.append(sequence, bytes.into()).await? {
-            return Ok(false);
+        let bytes = serde_json::to_vec(&own).expect("the keys are strings");
+        if !log.append(sequence, bytes.into()).await? {
+            self.roster.lock().is_urgent = true;
+            cursor.rejections += 1;
+            return Ok(None);
         }
-        (self.next, self.misses) = (sequence + 1, 0);
+        cursor.move_to(sequence + 1);
         if sequence.is_multiple_of(KEPT_RECORDS)
-            && let Err(error) = self.log.purge(sequence - KEPT_RECORDS + 1).await
+            && let Err(error) = log.purge(sequence - KEPT_RECORDS + 1).await
         {
             debug!(%error, "failed to purge the members log");
         }
-        Ok(true)
+        self.roster.lock().committed(sent_at, Instant::now());
+        self.changed.notify_one();
+        Ok(Some(own.phase))
     }
-
-    /// Handles a record that should exist but was not returned. If the log has lost it, this moves
-    /// to the log's end and returns true.
-    pub(crate) async fn recover(&mut self) -> Result<bool, LogError> {
-        let bounds = self.log.bounds().await?;
-        self.misses += 1;
-        let is_lost = bounds.end < self.next || bounds.is_empty() || self.misses >= MAX_MISSES;
-        if is_lost {
-            (self.next, self.misses) = (bounds.end, 0);
-        }
-        Ok(is_lost)
-    }
-}
-
-/// Records the number of shards. Call this while owning all shards, once it is certain that their
-/// contents will be replaced.
-///
-/// # Errors
-/// Fails if the log stays unavailable.
-pub async fn set_shard_count(
-    members_log: Arc<dyn ReplicatedLog>,
-    shards: usize,
-) -> Result<(), ClusterError> {
-    let mut problem = LogError::Unavailable("other gateways are running; stop them first".into());
-    for _ in 0..MAX_ATTEMPTS {
-        let appended = match Cursor::open(Arc::clone(&members_log)).await {
-            Ok((mut cursor, _)) => cursor.append(shards, None).await,
-            Err(error) => Err(error),
-        };
-        match appended {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(error @ LogError::Unavailable(_)) => problem = error,
-            Err(error @ LogError::Incompatible(_)) => return Err(ClusterError::Log(error)),
-        }
-        sleep(PAUSE).await;
-    }
-    Err(ClusterError::Log(problem))
-}
-
-pub(crate) fn check_shard_count(ours: usize, stored: Option<usize>) -> Result<(), ClusterError> {
-    match stored {
-        Some(theirs) if theirs != ours => Err(ClusterError::ShardCount { ours, theirs }),
-        _ => Ok(()),
-    }
-}
-
-/// Returns the number of shards that the last owner of a shard's log had, for a cluster without a
-/// members log. Releases that had only one shard did not record it.
-pub(crate) async fn last_shard_count(log: &dyn ReplicatedLog) -> Result<Option<usize>, LogError> {
-    let last = last_profile(log, &log.bounds().await?).await?;
-    Ok(last.map(|(_, profile)| {
-        let count = profile.settings.get(SHARDS_SETTING);
-        count.and_then(|count| count.parse().ok()).unwrap_or(1)
-    }))
 }

@@ -10,15 +10,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::cluster::LogError;
-use weida_bridge::store::Batch;
-use weida_bridge::{MemoryStore, Store, StoreError};
+use weida_bridge::store::{Batch, Write};
+use weida_bridge::{Store, StoreError};
 
-use crate::checkpoint::last_profile;
 use crate::compaction::{Compaction, Pass};
 use crate::record::{Kind, MAX_PAYLOAD_BYTES, Record, encode_writes};
 use crate::store::{ReplicatedStore, Request};
-use crate::{Checkpoints, ClusterError, Member, PAUSE, StatusCell};
+use crate::{ClusterError, Member, PAUSE, heartbeat_interval};
 
 /// The most batches that wait for the log. Further writers wait for a place.
 const MAX_QUEUED: usize = 1024;
@@ -29,12 +27,13 @@ const MAX_CHANGE_BYTES: usize = 1 << 20;
 /// The approximate space that a server needs for a record in addition to its bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 100;
 
-/// The gateway that owns the log. Its [`store`](Self::store) accepts writes while it
-/// [runs](Self::run).
+/// The gateway that owns the log. Its `store` accepts writes while it [runs](Self::run).
 #[derive(Debug)]
-pub struct Owner {
+pub(crate) struct Owner {
     writer: Writer,
-    store: Arc<ReplicatedStore>,
+    pub(crate) store: Arc<dyn Store>,
+    /// The handle through which `store` reads the local copy.
+    _copy: Arc<Arc<dyn Store>>,
     requests: mpsc::Receiver<Request>,
 }
 
@@ -49,8 +48,9 @@ pub(crate) struct Tail {
     pub(crate) bytes: u64,
 }
 
+/// Appends records under a lease.
 #[derive(Debug)]
-struct Writer {
+pub(crate) struct Writer {
     member: Member,
     id: u64,
     tail: Tail,
@@ -60,6 +60,11 @@ struct Writer {
 }
 
 impl Tail {
+    pub(crate) const fn new(next: u64, base: u64) -> Self {
+        let bytes = 0;
+        Self { next, base, bytes }
+    }
+
     pub(crate) fn advance(&mut self, sequence: u64, record: &[u8]) {
         self.next = sequence + 1;
         self.bytes += record.len() as u64 + RECORD_OVERHEAD_BYTES;
@@ -76,88 +81,25 @@ impl Tail {
     }
 }
 
-impl Member {
-    /// Makes a log that has lost changes usable again. Its contents are replaced with the local
-    /// copy, which has the changes up to `checkpoints.copy`, unless that lacks some and the log
-    /// is longer. Returns whether they were. The copy is dropped before any gateway follows the log.
-    ///
-    /// # Errors
-    /// Fails if the log stays unavailable, or if something else writes to it.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the log remains lost, and this can be repeated.
-    pub async fn restore(self, checkpoints: Checkpoints) -> Result<bool, ClusterError> {
-        let log = Arc::clone(&self.log);
-        let bounds = log.bounds().await?;
-        if checkpoints.verify(&*log).await?.is_some() {
-            return Err(ClusterError::Overtaken);
-        }
-        let Checkpoints { known, copy } = checkpoints;
-        let is_longer = copy.is_none_or(|copy| copy < known && copy.sequence < bounds.end);
-        let last = last_profile(&*log, &bounds).await?;
-        let base = last.map(|(record, _)| record.base);
-        let base = base.filter(|base| is_longer && bounds.start <= *base);
-        let tail = Tail {
-            next: bounds.end,
-            base: base.unwrap_or(bounds.end),
-            bytes: 0,
-        };
-        let mut writer = Writer::new(self, rand::random(), tail);
-        let expiry = writer.lease_expiry();
-        let write = async {
-            // Until it has a record with a profile again, a purged log counts as lost.
-            if base.is_none() {
-                log.purge(tail.base).await?;
-                writer.compaction = Compaction::Copying(Pass::new(tail.base, 0));
-            }
-            while writer.compaction.is_copying() {
-                writer.copy_rows().await?;
-            }
-            writer.member.copy = Arc::new(MemoryStore::new(0, 0));
-            writer.member.profile.generation = checkpoints.next_generation();
-            writer.announce(Kind::Claim).await?;
-            writer.announce(Kind::Release).await
-        };
-        tokio::select! {
-            biased;
-            error = expiry => Err(error),
-            result = write => result.map(|()| base.is_none()),
-        }
-    }
-}
-
 impl Owner {
     /// Commits a heartbeat, because the claim may have been sent long ago.
     pub(crate) async fn start(member: Member, id: u64, tail: Tail) -> Result<Self, ClusterError> {
         let (sender, requests) = mpsc::channel(MAX_QUEUED);
         let mut writer = Writer::new(member, id, tail);
+        let copy = Arc::new(Arc::clone(&writer.member.copy));
         let store = Arc::new(ReplicatedStore {
-            copy: Arc::clone(&writer.member.copy),
+            copy: Arc::downgrade(&copy),
             requests: sender,
             deadline: Arc::clone(&writer.deadline),
         });
-        let expiry = writer.lease_expiry();
-        tokio::select! {
-            biased;
-            error = expiry => return Err(error),
-            result = writer.announce(Kind::Heartbeat) => result?,
-        }
-        writer.member.status.update(|status| {
-            (status.is_owner, status.lag) = (true, 0);
-            status.owner = Some(writer.member.profile.name.clone());
-        });
+        until(writer.lease_expiry(), writer.announce(Kind::Heartbeat)).await?;
+        writer.member.status.lock().lag = 0;
         Ok(Self {
             writer,
             store,
+            _copy: copy,
             requests,
         })
-    }
-
-    /// Returns the replicated store. Once [`run`](Self::run) has ended, its writes fail with
-    /// [`StoreError::Closed`].
-    #[must_use]
-    pub fn store(&self) -> Arc<dyn Store> {
-        Arc::<ReplicatedStore>::clone(&self.store)
     }
 
     /// Commits writes and heartbeats until `release` is cancelled. It then commits the writes that
@@ -169,21 +111,26 @@ impl Owner {
     ///
     /// # Cancel safety
     /// If the future is dropped, the standbys wait for the lease.
-    pub async fn run(mut self, release: CancellationToken) -> Result<(), ClusterError> {
+    pub(crate) async fn run(mut self, release: CancellationToken) -> Result<(), ClusterError> {
         let expiry = self.writer.lease_expiry();
-        let result = tokio::select! {
-            biased;
-            error = expiry => Err(error),
-            result = self.writer.serve(&mut self.requests, &release) => result,
-        };
-        let status = &self.writer.member.status;
-        status.update(|status| (status.is_owner, status.owner) = (false, None));
-        result
+        until(expiry, self.writer.serve(&mut self.requests, &release)).await
+    }
+}
+
+/// Runs `work` until it completes or the lease expires.
+pub(crate) async fn until(
+    expiry: impl Future<Output = ClusterError>,
+    work: impl Future<Output = Result<(), ClusterError>>,
+) -> Result<(), ClusterError> {
+    tokio::select! {
+        biased;
+        error = expiry => Err(error),
+        result = work => result,
     }
 }
 
 impl Writer {
-    fn new(member: Member, id: u64, tail: Tail) -> Self {
+    pub(crate) fn new(member: Member, id: u64, tail: Tail) -> Self {
         Self {
             deadline: Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4)),
             member,
@@ -193,15 +140,23 @@ impl Writer {
         }
     }
 
+    /// Extends the lease, unless it has ended, because the store may have reported that.
+    pub(crate) fn renew_lease(&self, from: Instant) {
+        let mut deadline = self.deadline.lock();
+        if *deadline > Instant::now() {
+            *deadline = from + self.member.lease * 3 / 4;
+        }
+    }
+
     /// Returns a future that completes when the deadline has passed.
-    fn lease_expiry(&self) -> impl Future<Output = ClusterError> + use<> {
+    pub(crate) fn lease_expiry(&self) -> impl Future<Output = ClusterError> + use<> {
         let deadline = Arc::clone(&self.deadline);
-        let status = Arc::<StatusCell>::clone(&self.member.status);
+        let status = Arc::clone(&self.member.status);
         async move {
             loop {
                 let at = *deadline.lock();
                 if at <= Instant::now() {
-                    let problem = status.get().problem;
+                    let problem = status.lock().problem.clone();
                     let problem = problem.unwrap_or_else(|| "the gateway was stalled".into());
                     return ClusterError::LeaseExpired(problem);
                 }
@@ -215,7 +170,7 @@ impl Writer {
         requests: &mut mpsc::Receiver<Request>,
         release: &CancellationToken,
     ) -> Result<(), ClusterError> {
-        let interval = self.member.lease / 10;
+        let interval = heartbeat_interval(self.member.lease);
         let mut heartbeat_at = Instant::now() + interval;
         loop {
             let (is_copying, bytes_before) = (self.compaction.is_copying(), self.tail.bytes);
@@ -288,20 +243,26 @@ impl Writer {
         }
     }
 
+    /// Appends rows as one change, without applying them to the local copy.
+    pub(crate) async fn append_rows(&mut self, rows: &[Write]) -> Result<(), ClusterError> {
+        let mut change = BytesMut::new();
+        encode_writes(rows, &mut change);
+        self.append_change(change.freeze()).await
+    }
+
     async fn append_change(&mut self, mut change: Bytes) -> Result<(), ClusterError> {
         while !change.is_empty() {
             let part = change.split_to(change.len().min(MAX_PAYLOAD_BYTES));
-            let kind = if change.is_empty() {
-                Kind::Commit
-            } else {
-                Kind::Part
+            let kind = match change.is_empty() {
+                true => Kind::Commit,
+                false => Kind::Part,
             };
             self.append(kind, part).await?;
         }
         Ok(())
     }
 
-    async fn announce(&mut self, kind: Kind) -> Result<(), ClusterError> {
+    pub(crate) async fn announce(&mut self, kind: Kind) -> Result<(), ClusterError> {
         self.append(kind, self.member.profile.encode()).await
     }
 
@@ -311,62 +272,52 @@ impl Writer {
         let sent_at = Instant::now();
         loop {
             match self.try_append(kind, payload.clone()).await {
-                Ok(Some(Ok(()))) => break,
-                Ok(Some(Err(error))) => return Err(error),
-                Ok(None) => {}
-                Err(error) => self.member.status.report(Some(error.to_string())),
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(ClusterError::Log(error)) => {
+                    self.member.status.lock().problem = Some(error.to_string());
+                }
+                Err(error) => return Err(error),
             }
             sleep(PAUSE).await;
         }
-        // A lease that has ended is not renewed, because the store may have reported that.
-        let mut deadline = self.deadline.lock();
-        if *deadline > Instant::now() {
-            *deadline = sent_at + self.member.lease * 3 / 4;
+        self.renew_lease(sent_at);
+        let mut status = self.member.status.lock();
+        (status.position, status.problem) = (self.tail.next - 1, None);
+        if kind == Kind::Commit {
+            (status.checkpoint.sequence, status.checkpoint.owner) = (status.position, self.id);
         }
-        drop(deadline);
-        let status = &self.member.status;
-        status.report(None);
-        status.update(|status| {
-            status.position = self.tail.next - 1;
-            if kind == Kind::Commit {
-                (status.checkpoint.sequence, status.checkpoint.owner) = (status.position, self.id);
-            }
-        });
         Ok(())
     }
 
-    /// Makes one attempt. Returns `None` if the outcome is not known yet.
-    async fn try_append(
-        &mut self,
-        kind: Kind,
-        payload: Bytes,
-    ) -> Result<Option<Result<(), ClusterError>>, LogError> {
+    /// Makes one attempt. Returns false if the outcome is not known yet.
+    async fn try_append(&mut self, kind: Kind, payload: Bytes) -> Result<bool, ClusterError> {
         let log = &self.member.log;
         let ours = self.tail.record(kind, self.id, payload);
         let encoded = ours.encode();
         if log.append(ours.sequence, encoded.clone()).await? {
             self.tail.advance(ours.sequence, &encoded);
-            return Ok(Some(Ok(())));
+            return Ok(true);
         }
         // The position is taken. That may be an earlier attempt whose reply was lost.
         let records = log.read(ours.sequence).await?;
         let found = records.into_iter().next();
         let Some((_, bytes)) = found.filter(|(sequence, _)| *sequence == ours.sequence) else {
-            return Ok(match log.bounds().await? {
-                bounds if bounds.start > ours.sequence => Some(Err(ClusterError::Overtaken)),
-                bounds if bounds.end < ours.sequence => Some(Err(ClusterError::Replaced)),
-                _ => None,
-            });
+            return match log.bounds().await? {
+                bounds if bounds.start > ours.sequence => Err(ClusterError::Overtaken),
+                bounds if bounds.end < ours.sequence => Err(ClusterError::Replaced),
+                _ => Ok(false),
+            };
         };
         self.tail.advance(ours.sequence, &bytes);
         if !Record::is_for(&bytes, ours.sequence) {
-            return Ok(None);
+            return Ok(false);
         }
-        Ok(match Record::decode(bytes) {
-            Some(record) if record == ours => Some(Ok(())),
-            Some(_) => Some(Err(ClusterError::Overtaken)),
-            None => Some(Err(ClusterError::Unreadable(ours.sequence))),
-        })
+        match Record::decode(bytes) {
+            Some(record) if record == ours => Ok(true),
+            Some(_) => Err(ClusterError::Overtaken),
+            None => Err(ClusterError::Unreadable(ours.sequence)),
+        }
     }
 
     /// Starts or ends a compaction if that is due. This follows a heartbeat, so the log has a
@@ -406,8 +357,6 @@ impl Writer {
             self.tail.bytes -= pass.bytes_before;
             self.compaction = Compaction::Waiting(Instant::now() + self.member.lease / 10);
         }
-        let mut change = BytesMut::new();
-        encode_writes(rows.writes(), &mut change);
-        self.append_change(change.freeze()).await
+        self.append_rows(rows.writes()).await
     }
 }

@@ -7,13 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::members_log::{Announcement, Phase, ShardReport};
-use crate::{Checkpoint, Checkpoints, ClusterError};
+use crate::{Checkpoint, Checkpoints, ClusterError, heartbeat_interval};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,31 +26,14 @@ const MAX_DELAYS: u32 = 3;
 /// The number of restarted gateways that are remembered.
 const MAX_ENDED: usize = 256;
 
-/// The source of the states of this gateway's connections to the others.
+/// The state of this gateway's connections to the others.
 pub trait Links: Send + Sync + Debug {
-    /// Returns the state of the connection to `address`. The first call starts to connect.
-    fn link(&self, address: &str) -> Link;
-}
+    /// Returns whether the gateway at `address` responds.
+    fn is_connected(&self, address: &str) -> bool;
 
-/// The state of the connection to another gateway.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Link {
-    /// The gateway responds.
-    Up,
-    /// The gateway does not respond. It may be busy, paused or cut off, and still serve clients.
-    Down,
-    /// The gateway has responded before, and its machine now reports that the port is closed.
-    Closed,
-}
-
-/// The roster, and the signals between the coordinator and its announcer.
-#[derive(Debug)]
-pub(crate) struct SharedRoster {
-    pub(crate) roster: Mutex<Roster>,
-    /// Wakes the coordinator.
-    pub(crate) changed: Notify,
-    /// Wakes the announcer.
-    pub(crate) urgent: Notify,
+    /// Returns whether the gateway at `address` has responded before, and its machine now reports
+    /// that the port is closed. A call may start a probe, whose result a later call returns.
+    fn is_closed(&self, address: &str) -> bool;
 }
 
 /// How recently a peer has announced itself. Any announcement makes it `Responsive` again.
@@ -74,25 +55,27 @@ struct Peer {
     announcement: Announcement,
     health: Health,
     seen_at: Instant,
-    /// Whether it is only known from the records that were written before this gateway started.
+    /// Whether it is only known from the records that were written before this gateway's first.
     is_historic: bool,
+    /// Whether it is not historic, and has the same settings as this gateway.
+    is_member: bool,
     /// Whether it announced itself before this gateway did, and has not been silent since.
     is_senior: bool,
     /// Whether its port is closed. This no longer changes once it is silent.
     is_closed: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Roster {
     pub(crate) own: Announcement,
     /// Whether `own` should be appended without waiting for the interval.
     pub(crate) is_urgent: bool,
     /// Whether the log contains an announcement of this gateway.
     pub(crate) has_announced: bool,
+    /// Whether a log has shown that the cluster has this gateway's number of shards.
+    pub(crate) has_confirmed_settings: bool,
     /// Why the members log cannot be used at the moment.
     pub(crate) problem: Option<String>,
-    /// The checkpoints of each shard.
-    pub(crate) checkpoints: Vec<Checkpoints>,
     peers: BTreeMap<u64, Peer>,
     /// The IDs of the gateways whose lock a later one has taken, newest first.
     ended: VecDeque<u64>,
@@ -102,33 +85,20 @@ pub(crate) struct Roster {
     /// The number of announcements in a row that were committed late.
     delays: u32,
     /// When a peer last joined or became responsive again.
-    grown_at: Instant,
+    grown_at: Option<Instant>,
 }
 
 impl Roster {
-    pub(crate) const fn new(
-        own: Announcement,
-        checkpoints: Vec<Checkpoints>,
-        lease: Duration,
-        now: Instant,
-    ) -> Self {
+    pub(crate) fn new(own: Announcement, lease: Duration) -> Self {
         Self {
             own,
-            is_urgent: false,
-            has_announced: false,
-            problem: None,
-            checkpoints,
-            peers: BTreeMap::new(),
-            ended: VecDeque::new(),
             lease,
-            committed_at: None,
-            delays: 0,
-            grown_at: now,
+            ..Self::default()
         }
     }
 
     fn interval(&self) -> Duration {
-        self.lease / 10
+        heartbeat_interval(self.lease)
     }
 
     /// Returns by how much an announcement may be late.
@@ -145,59 +115,59 @@ impl Roster {
 
     /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
     pub(crate) fn set_own(&mut self, phase: Phase, shards: Vec<ShardReport>) {
-        let key = |report: &ShardReport| {
+        let key = |shard: &ShardReport| {
             (
-                report.index,
-                report.role,
-                report.problem.is_some(),
-                report.is_lost,
+                shard.index,
+                shard.role,
+                shard.problem.is_some(),
+                shard.is_lost,
             )
         };
         self.is_urgent |=
             phase != self.own.phase || !shards.iter().map(key).eq(self.own.shards.iter().map(key));
         (self.own.phase, self.own.shards) = (phase, shards);
-        self.own.checkpoints = Vec::from_iter(self.checkpoints.iter().map(|shard| shard.known));
     }
 
     /// Updates the connections to the peers, and this gateway's notes.
-    pub(crate) fn set_links(&mut self, links: &dyn Links, notes: serde_json::Value) {
+    pub(crate) fn set_links(&mut self, links: &dyn Links, notes: serde_json::Value, now: Instant) {
+        let late = self.interval() + self.tolerance() / 4;
         let (own, mut reaches) = (&mut self.own, Vec::new());
         for (id, peer) in &mut self.peers {
             let profile = &peer.announcement.profile;
             // A connection to this gateway's own address would succeed, but end here.
             if let Some(address) = &profile.address
                 && profile.address != own.profile.address
-                && !peer.is_historic
+                && peer.is_member
                 && peer.health != Health::Silent
-                && own.profile.check(profile).is_ok()
             {
-                let link = links.link(address);
-                peer.is_closed = link == Link::Closed;
-                reaches.extend((link == Link::Up).then_some(*id));
+                let is_late = peer.seen_at + late <= now && self.problem.is_none();
+                peer.is_closed = is_late && links.is_closed(address);
+                reaches.extend(links.is_connected(address).then_some(*id));
             }
         }
-        let reaches = (self.checkpoints.len() > 1).then_some(reaches);
+        let reaches = (own.checkpoints.len() > 1).then_some(reaches);
         self.is_urgent |= own.reaches != reaches || own.notes != notes;
         (own.reaches, own.notes) = (reaches, notes);
     }
 
     /// Records that a shard's log has had this change.
     pub(crate) fn advance(&mut self, index: usize, checkpoint: Checkpoint) {
-        if let Some(shard) = self.checkpoints.get_mut(index) {
+        if let Some(shard) = self.own.checkpoints.get_mut(index) {
             shard.known = shard.known.max(checkpoint);
         }
     }
 
     /// Records an announcement from the log.
-    pub(crate) fn observe(&mut self, announcement: Announcement, is_historic: bool, now: Instant) {
+    pub(crate) fn observe(&mut self, announcement: Announcement, now: Instant) {
         if announcement.id == self.own.id {
             self.has_announced = true;
             return;
         }
         let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
-        let checkpoints = announcement.checkpoints.iter().enumerate();
-        for (index, checkpoint) in checkpoints.filter(|_| is_compatible) {
-            self.advance(index, *checkpoint);
+        let (is_historic, checkpoints) = (!self.has_announced, announcement.checkpoints.iter());
+        self.has_confirmed_settings |= is_compatible;
+        for (index, shard) in checkpoints.enumerate().filter(|_| is_compatible) {
+            self.advance(index, shard.known);
         }
         if let Some(lock_id) = announcement.profile.lock_id {
             if self.own.profile.lock_id == Some(lock_id) {
@@ -211,20 +181,21 @@ impl Roster {
             }
         }
         let previous = self.peers.remove(&announcement.id);
-        let known = previous.as_ref().filter(|peer| !peer.is_historic);
+        let known = previous.as_ref().filter(|peer| peer.is_member);
         let gateway = &announcement.profile.name;
         if announcement.phase == Phase::Left {
-            if known.is_some() && is_compatible {
+            if known.is_some() {
                 info!(code = "CLU012", gateway, "gateway left the cluster");
             }
             return;
         }
-        if !is_historic && is_compatible {
+        let is_member = is_compatible && !is_historic;
+        if is_member {
             if known.is_none_or(|peer| peer.health == Health::Silent) {
                 info!(code = "CLU011", gateway, "gateway joined the cluster");
             }
             if known.is_none_or(|peer| peer.health != Health::Responsive) {
-                self.grown_at = now;
+                self.grown_at = Some(now);
             }
         }
         // A newcomer waits for an answer.
@@ -233,8 +204,9 @@ impl Roster {
             health: Health::Responsive,
             seen_at: now,
             is_historic,
+            is_member,
             is_closed: false,
-            is_senior: previous.map_or(!self.has_announced, |peer| peer.is_senior),
+            is_senior: previous.map_or(is_historic, |peer| peer.is_senior),
             announcement,
         };
         self.peers.insert(peer.announcement.id, peer);
@@ -260,16 +232,24 @@ impl Roster {
         }
     }
 
-    /// Returns whether to announce now, which is also the way to confirm that a peer is overdue.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
+    /// Returns the announcement for the position `sequence`, if one is due. It is also the way to
+    /// confirm that a peer is overdue.
+    pub(crate) fn take_due(&mut self, sequence: u64, now: Instant) -> Option<Announcement> {
         let is_suspect = |peer: &Peer| match peer.health {
             Health::Responsive => self.overdue_at(peer) <= now,
             Health::Overdue => peer.is_closed,
             Health::Silent => false,
         };
-        self.is_urgent
+        let is_due = self.is_urgent
             || (self.committed_at).is_none_or(|at| at + self.interval() <= now)
-            || self.peers.values().any(is_suspect)
+            || self.peers.values().any(is_suspect);
+        (self.is_urgent, self.own.sequence) = (false, sequence);
+        is_due.then(|| self.own.clone())
+    }
+
+    /// Records that the log is unavailable. Only a commit shows that the problem is over.
+    pub(crate) fn failed(&mut self, problem: String) {
+        (self.problem, self.is_urgent) = (Some(problem), true);
     }
 
     /// Records that announcements of the peers may have been lost.
@@ -325,16 +305,14 @@ impl Roster {
         Ok(self.has_announced && !is_waiting && (is_confirmed || !is_disputed))
     }
 
-    /// Returns whether no peer has joined or become responsive within the last interval.
+    /// Returns whether no peer has joined or become responsive within the last tenth of the lease.
     pub(crate) fn has_stopped_growing(&self, now: Instant) -> bool {
-        self.grown_at + self.interval() <= now
+        (self.grown_at).is_none_or(|at| at + self.lease / 10 <= now)
     }
 
     /// Returns the gateways whose settings match, including this one, ordered by ID.
     pub(crate) fn members(&self) -> Vec<(&Announcement, Health)> {
-        let peers = self.peers.values().filter(|peer| {
-            !peer.is_historic && self.own.profile.check(&peer.announcement.profile).is_ok()
-        });
+        let peers = self.peers.values().filter(|peer| peer.is_member);
         let mut members = Vec::from_iter(peers.map(|peer| (&peer.announcement, peer.health)));
         members.push((&self.own, Health::Responsive));
         members.sort_by_key(|(member, _)| member.id);

@@ -1,21 +1,21 @@
 //! The task that follows one shard, and owns it after a takeover.
 
 use std::convert::Infallible;
-use std::fmt::Debug;
 use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::{BoxFuture, Store};
 
+use crate::coordinator::Shared;
 use crate::members_log::{Role, ShardReport};
-use crate::roster::{Roster, SharedRoster};
-use crate::{Checkpoint, ClusterError, Member, PAUSE, Profile, StatusCell};
+use crate::roster::Roster;
+use crate::{Checkpoints, ClusterError, Member, OwnedShard, PAUSE, Status};
 
 /// The longest pause between two reads of an idle log whose owner is responsive.
 const MAX_IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -26,42 +26,10 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two checks of a log that has lost changes.
 const RECHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// The source of the shards' logs and local copies.
-pub trait ShardStorage: Send + Sync + Debug {
-    /// Returns the shard's log.
-    ///
-    /// # Errors
-    /// Fails if the log's settings are invalid.
-    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError>;
-
-    /// Moves the shard's closed copy to a place where it is not deleted, because an operator has
-    /// replaced the log, possibly with less than the copy has.
-    fn set_aside(&self, shard: usize) -> BoxFuture<'_, Result<(), ClusterError>>;
-
-    /// Replaces the shard's local copy with an empty one. The earlier copy may still be closing.
-    fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>>;
-}
-
-/// A shard that this gateway has taken over.
-#[derive(Debug)]
-pub struct OwnedShard {
-    /// The shard's number.
-    pub index: usize,
-    /// A number that is higher for each new owner: the position of its claim in the shard's log,
-    /// plus 2³² times the log's [generation](Profile::generation).
-    pub epoch: u64,
-    /// The replicated store.
-    pub store: Arc<dyn Store>,
-    /// Is cancelled when the gateway should drain the shard, and then drop `release`.
-    pub hand_over: CancellationToken,
-    /// Commits the queued writes and releases the log when it is dropped.
-    pub release: DropGuard,
-}
-
 /// The state that a shard's task shares with the coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct LocalShard {
-    status: Arc<StatusCell>,
+    status: Arc<Mutex<Status>>,
     epoch: OnceLock<u64>,
     /// Makes a follower read the log now.
     pub(crate) poll: Notify,
@@ -77,16 +45,16 @@ impl LocalShard {
 
     /// Copies the checkpoint of the local copy to the roster.
     pub(crate) fn record_checkpoint(&self, index: usize, roster: &mut Roster) {
-        let status = self.status.get();
+        let status = self.status.lock();
         roster.advance(index, status.checkpoint);
         if let Some(is_complete) = status.is_complete {
-            roster.checkpoints[index].copy = is_complete.then_some(status.checkpoint);
+            roster.own.checkpoints[index].copy = is_complete.then_some(status.checkpoint);
         }
     }
 
     /// Returns what to announce about the shard.
     pub(crate) fn report(&self, index: usize) -> Option<ShardReport> {
-        let status = self.status.get();
+        let status = self.status.lock().clone();
         let role = match self.epoch.get() {
             Some(&epoch) => Role::Owner {
                 epoch,
@@ -112,109 +80,103 @@ impl LocalShard {
     async fn stopped(&self, leave: &CancellationToken) {
         self.stop.cancelled().await;
         let mut waited = Duration::ZERO;
-        while self.status.get().claim.is_some() && waited < CLAIM_TIMEOUT {
+        while self.status.lock().claim.is_some() && waited < CLAIM_TIMEOUT {
             sleep(PAUSE).await;
             waited += PAUSE * u32::from(leave.is_cancelled());
         }
     }
 }
 
-/// The inputs of a shard's task.
-pub(crate) struct ShardTask {
-    pub(crate) index: usize,
-    pub(crate) local: Arc<LocalShard>,
-    pub(crate) storage: Arc<dyn ShardStorage>,
-    pub(crate) profile: Profile,
-    pub(crate) lease: Duration,
-    pub(crate) log_slack: u64,
-    pub(crate) membership: Arc<SharedRoster>,
-    pub(crate) owned: mpsc::Sender<OwnedShard>,
-    pub(crate) leave: CancellationToken,
-}
-
-impl ShardTask {
-    /// Waits until the log has all changes that this gateway knows of.
-    async fn verify(&self, log: &dyn ReplicatedLog) -> Result<(), ClusterError> {
-        let (shard, status, roster) = (self.index, &self.local.status, &self.membership.roster);
+impl Shared {
+    /// Waits until the log has all changes that this gateway knows of, and returns its generation.
+    async fn verify(
+        &self,
+        shard: usize,
+        status: &Mutex<Status>,
+        log: &dyn ReplicatedLog,
+    ) -> Result<u64, ClusterError> {
         let mut failures = 0_u64;
         loop {
-            let checkpoints = roster.lock().checkpoints[shard];
-            let verified = checkpoints.verify(log).await;
-            status.report(verified.as_ref().err().map(ToString::to_string));
+            let verified = self.checkpoints(shard).verify(log).await;
+            status.lock().problem = verified.as_ref().err().map(ToString::to_string);
             match verified {
-                Ok(Some(generation)) => {
-                    if checkpoints
-                        .copy
-                        .is_some_and(|copy| copy.generation < generation)
-                    {
-                        self.storage.set_aside(shard).await?;
-                        roster.lock().checkpoints[shard].copy = None;
-                    }
-                    let start = Checkpoint {
-                        generation,
-                        ..Checkpoint::default()
-                    };
-                    roster.lock().advance(shard, start);
-                    status.update(|status| status.is_lost = false);
-                    return Ok(());
-                }
+                Ok(Some(generation)) => return Ok(generation),
                 Ok(None) => {
                     // A replica may have served a record before the leader has applied it.
                     failures += 1;
                     if failures == 2 {
                         error!(code = "CLU006", shard, "cluster log has lost records");
-                        status.update(|status| status.is_lost = true);
+                        status.lock().is_lost = true;
                     }
                     sleep(RECHECK_PAUSE).await;
                 }
-                Err(LogError::Unavailable(_)) => sleep(PAUSE).await,
-                Err(error @ LogError::Incompatible(_)) => return Err(error.into()),
+                Err(ClusterError::Log(LogError::Unavailable(_))) => sleep(PAUSE).await,
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Runs until the follower is stopped, or the shard is released.
-    pub(crate) async fn run(self) -> Result<(), ClusterError> {
-        let (index, local) = (self.index, &*self.local);
-        let log = self.storage.log(index)?;
-        let verified = self.leave.run_until_cancelled(self.verify(&*log)).await;
-        if verified.transpose()?.is_none() || local.stop.is_cancelled() {
+    fn checkpoints(&self, shard: usize) -> Checkpoints {
+        self.roster.lock().own.checkpoints[shard]
+    }
+
+    /// Reports that the shard's local copy is about to be deleted.
+    fn forget_copy(&self, index: usize, local: &LocalShard) {
+        local.status.lock().is_complete = Some(false);
+        let roster = &mut *self.roster.lock();
+        local.record_checkpoint(index, roster);
+        let checkpoints = roster.own.checkpoints.clone();
+        (self.coordinator.status).send_modify(|status| status.checkpoints = checkpoints);
+    }
+
+    /// Follows a shard until it is stopped, or owns the shard until it is released.
+    pub(crate) async fn run_shard(
+        &self,
+        index: usize,
+        local: &LocalShard,
+    ) -> Result<(), ClusterError> {
+        let (coordinator, log) = (&self.coordinator, self.coordinator.storage.log(index)?);
+        let verify = self.verify(index, &local.status, &*log);
+        let Some(generation) = self.leave.run_until_cancelled(verify).await.transpose()? else {
+            return Ok(());
+        };
+        local.status.lock().checkpoint.generation = generation;
+        local.status.lock().is_lost = false;
+        if local.stop.is_cancelled() {
             return Ok(());
         }
-        (local.status).update(|status| status.is_complete = Some(false));
-        let copy = self.storage.open(index).await?;
+        self.forget_copy(index, local);
         let member = Member {
             log,
-            copy,
-            profile: self.profile,
-            lease: self.lease,
-            log_slack: self.log_slack,
+            copy: coordinator.storage.open(index).await?,
+            profile: coordinator.profile.clone(),
+            lease: coordinator.lease,
+            log_slack: coordinator.log_slack,
             status: Arc::clone(&local.status),
         };
         // This must stay well below the time that a compaction waits for followers.
-        let pause = (self.lease / 40).clamp(PAUSE, MAX_IDLE_PAUSE);
+        let pause = (coordinator.lease / 40).clamp(PAUSE, MAX_IDLE_PAUSE);
         let idle = || timeout(pause, local.poll.notified());
-        let silence = |id| self.membership.roster.lock().allowed_silence(id);
-        let checkpoints = || self.membership.roster.lock().checkpoints[index];
+        let silence = |id| self.roster.lock().allowed_silence(id);
         let owner = tokio::select! {
             biased;
             () = local.stopped(&self.leave) => return Ok(()),
-            owner = member.follow(idle, silence, checkpoints) => match owner {
+            owner = member.follow(idle, silence, || self.checkpoints(index)) => match owner {
                 Ok(owner) => owner,
                 // The shard was lost before it served anything, so the others can keep running.
                 Err(error) if error.should_rejoin() => return Ok(()),
                 Err(error) => return Err(error),
             },
         };
-        let status = local.status.get();
+        let status = local.status.lock().clone();
         let epoch = (status.checkpoint.generation << 32) + status.claim.unwrap_or_default();
         local.epoch.get_or_init(|| epoch);
-        self.membership.changed.notify_one();
+        self.changed.notify_one();
         let release = CancellationToken::new();
         let shard = OwnedShard {
             index,
             epoch,
-            store: owner.store(),
+            store: Arc::clone(&owner.store),
             hand_over: local.hand_over.clone(),
             release: release.clone().drop_guard(),
         };

@@ -22,7 +22,8 @@ use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, MemoryStore, Store};
 
-use crate::{Checkpoints, ClusterError, Link, Links, Member, Profile, ShardStorage};
+use crate::owner::Owner;
+use crate::{Checkpoints, ClusterError, Links, Member, PAUSE, Profile, ShardStorage};
 
 const LEASE: Duration = Duration::from_secs(20);
 
@@ -33,6 +34,15 @@ const MAX_GATEWAYS: usize = 4;
 
 /// The index of the members log, which follows those of the shards.
 const MEMBERS: usize = 8;
+
+/// The state of the connection to another gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Up,
+    Down,
+    /// The port is reported as closed.
+    Closed,
+}
 
 #[derive(Debug)]
 struct World {
@@ -69,8 +79,6 @@ struct ShardHistory {
     takeovers: usize,
     /// The number of local copies that were created.
     copies: usize,
-    /// The gateways that have set their copy aside.
-    set_aside: Vec<usize>,
     /// The latest local copy of each gateway.
     latest_copies: BTreeMap<usize, Arc<MemoryStore>>,
 }
@@ -222,6 +230,16 @@ impl Site {
 }
 
 impl Links for Site {
+    fn is_connected(&self, address: &str) -> bool {
+        self.link(address) == Link::Up
+    }
+
+    fn is_closed(&self, address: &str) -> bool {
+        self.link(address) == Link::Closed
+    }
+}
+
+impl Site {
     fn link(&self, address: &str) -> Link {
         let other: usize = address["address ".len()..].parse().unwrap();
         let (world, now) = (self.world.lock(), Instant::now());
@@ -237,11 +255,6 @@ impl Links for Site {
 impl ShardStorage for Site {
     fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
         Ok(self.log(shard))
-    }
-
-    fn set_aside(&self, shard: usize) -> BoxFuture<'_, Result<(), ClusterError>> {
-        self.world.lock().shards[shard].set_aside.push(self.gateway);
-        Box::pin(async { Ok(()) })
     }
 
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
@@ -268,6 +281,20 @@ fn member(world: &Arc<Mutex<World>>, gateway: usize) -> Member {
         lease: LEASE,
         log_slack: 10_000,
         status: Arc::default(),
+    }
+}
+
+impl Member {
+    /// Follows the log without a coordinator, until this member is the owner.
+    async fn take_over(self) -> Result<Owner, ClusterError> {
+        let follow = self.follow(|| sleep(PAUSE), |_| LEASE, Checkpoints::default);
+        follow.await
+    }
+}
+
+impl Owner {
+    fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
     }
 }
 

@@ -10,9 +10,10 @@ use weida_bridge::StoreError;
 use weida_bridge::cluster::LogError;
 use weida_bridge::store::{Batch, KeyRange};
 
-use crate::owner::Tail;
+use crate::checkpoint::missing;
+use crate::owner::{Owner, Tail};
 use crate::record::{Kind, Record, decode_writes};
-use crate::{Checkpoint, Checkpoints, ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
+use crate::{Checkpoint, Checkpoints, ClusterError, Member, PAUSE, Profile, unavailable};
 
 /// The time after which a write to the local copy counts as hanging.
 const SLOW_WRITE: Duration = Duration::from_secs(10);
@@ -21,13 +22,11 @@ const SLOW_WRITE: Duration = Duration::from_secs(10);
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state of the log, as far as it has been read.
-struct Standby {
+pub(crate) struct Standby {
     /// The number of the first record that was read.
     start: Option<u64>,
-    /// The end of the log when this gateway first saw it.
-    joined_at: Option<u64>,
     /// The end of the log when it was last compared with the copy.
-    compared_end: u64,
+    pub(crate) compared_end: Option<u64>,
     tail: Tail,
     /// The writer of the last valid record.
     owner: Option<u64>,
@@ -44,23 +43,16 @@ struct Standby {
 }
 
 impl Member {
-    /// Follows the log as a standby until this gateway has become the owner.
+    /// Follows the log from an empty copy, until this gateway has become the owner. It awaits
+    /// `idle` at the end of the log. `silence` returns how long the owner with a member ID may be
+    /// silent. This claims only a log that has the `checkpoints`.
     ///
     /// # Errors
-    /// Fails if a setting differs from the owner's, or if the log or the local copy is unusable.
-    /// While the log is unavailable, this waits and reports the problem in the status.
+    /// Fails if the log or the local copy is unusable. While the log is unavailable, this waits and
+    /// reports the problem in the status.
     ///
     /// # Cancel safety
     /// If the future is dropped just after its claim, the other gateways wait for the lease.
-    pub async fn take_over(self) -> Result<Owner, ClusterError> {
-        let lease = self.lease;
-        self.follow(|| sleep(PAUSE), |_| lease, Checkpoints::default)
-            .await
-    }
-
-    /// Takes over like [`take_over`](Self::take_over), and awaits `idle` at the end of the log.
-    /// `silence` returns how long the owner with a member ID may be silent. This claims only a log
-    /// that has the `checkpoints`.
     pub(crate) async fn follow<F: Future>(
         mut self,
         idle: impl Fn() -> F,
@@ -69,10 +61,9 @@ impl Member {
     ) -> Result<Owner, ClusterError> {
         let id = rand::random();
         let mut standby = Standby::new();
-        clear(&*self.copy, KeyRange::all()).await?;
         let mut compared_at = None;
         while standby.owner != Some(id) {
-            self.profile.generation = self.profile.generation.max(standby.checkpoint.generation);
+            self.profile.generation = standby.checkpoint.generation;
             self.profile.origin = match standby.checkpoint.origin {
                 0 => id,
                 inherited => inherited,
@@ -98,13 +89,13 @@ impl Member {
                 standby.claim(&self, id).await
             };
             match step.await {
-                Ok(true) => self.status.report(None),
+                Ok(true) => self.status.lock().problem = None,
                 Ok(false) => drop(idle().await),
-                Err(Failure::Retry(problem)) => {
-                    self.status.report(Some(problem));
+                Err(ClusterError::Log(LogError::Unavailable(problem))) => {
+                    self.status.lock().problem = Some(problem);
                     sleep(PAUSE).await;
                 }
-                Err(Failure::Fatal(error)) => return Err(error),
+                Err(error) => return Err(error),
             }
         }
         Owner::start(self, id, standby.tail).await
@@ -118,53 +109,30 @@ impl Member {
             return result;
         }
         let problem = "a write to the local copy hangs; check this gateway's disk";
-        self.status.report(Some(problem.into()));
+        self.status.lock().problem = Some(problem.into());
         write.await
     }
 
-    /// Applies the log to the local copy, at least up to its current end, and never claims it. The
-    /// settings are not compared.
-    ///
-    /// # Errors
-    /// Fails if the local copy is unusable, or if no record can be read for the lease.
-    pub async fn catch_up(mut self) -> Result<(), ClusterError> {
-        self.profile.settings.clear();
-        let mut standby = Standby::new();
-        clear(&*self.copy, KeyRange::all()).await?;
-        let mut deadline = Instant::now() + self.lease;
-        while standby.joined_at != Some(1) && !self.status.get().is_caught_up {
-            let step = async {
-                if standby.joined_at.is_none() {
-                    standby.compare(&self).await?;
-                } else if !standby.read(&self, None).await? {
-                    return Err(Failure::Retry("records are missing from the log".into()));
-                }
-                Ok(())
-            };
-            match step.await {
-                Ok(()) => deadline = Instant::now() + self.lease,
-                Err(Failure::Retry(_)) if Instant::now() < deadline => sleep(PAUSE).await,
-                Err(Failure::Retry(problem)) => {
-                    return Err(ClusterError::Log(LogError::Unavailable(problem)));
-                }
-                Err(Failure::Fatal(error)) => return Err(error),
+    /// Deletes all rows of the local copy.
+    pub(crate) async fn clear_copy(&self) -> Result<(), StoreError> {
+        loop {
+            let rows = self.copy.scan(KeyRange::all(), 256).await?;
+            if rows.is_empty() {
+                return Ok(());
             }
+            let keys = rows.into_iter().map(|(key, _)| key);
+            self.write_copy(keys.fold(Batch::new(), Batch::delete))
+                .await?;
         }
-        Ok(())
     }
 }
 
 impl Standby {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             start: None,
-            joined_at: None,
-            compared_end: u64::MAX,
-            tail: Tail {
-                next: 1,
-                base: 1,
-                bytes: 0,
-            },
+            compared_end: None,
+            tail: Tail::new(1, 1),
             owner: None,
             member_id: None,
             is_free: true,
@@ -174,8 +142,12 @@ impl Standby {
         }
     }
 
+    fn has_reached_end(&self) -> bool {
+        self.compared_end.is_some_and(|end| end <= self.tail.next)
+    }
+
     /// Measures the lag, and detects a log that has become shorter.
-    async fn compare(&mut self, member: &Member) -> Result<(), Failure> {
+    pub(crate) async fn compare(&mut self, member: &Member) -> Result<(), ClusterError> {
         let mut bounds = member.log.bounds().await?;
         if bounds.end < self.tail.next {
             // A replica may serve a record before the leader has applied it.
@@ -184,81 +156,70 @@ impl Standby {
         }
         let Range { start, end } = bounds;
         if start >= end && end > 1 {
-            return Err(Failure::Retry("all records were deleted".into()));
+            return Err(unavailable("all records were deleted"));
         }
-        self.joined_at.get_or_insert(end);
         let lag = end.checked_sub(self.tail.next);
-        let lag = lag.ok_or(ClusterError::Replaced)?;
-        let has_kept_up = self.tail.next >= std::mem::replace(&mut self.compared_end, end);
-        member.status.update(|status| {
-            status.lag = lag;
-            status.is_caught_up &= has_kept_up;
-        });
+        let mut status = member.status.lock();
+        status.lag = lag.ok_or(ClusterError::Replaced)?;
+        status.is_caught_up &= self.has_reached_end();
+        self.compared_end = Some(end);
         Ok(())
     }
 
     /// Applies the next records, and returns whether there were any. `id` marks our own claims,
     /// and is `None` unless this is a standby.
-    async fn read(&mut self, member: &Member, id: Option<u64>) -> Result<bool, Failure> {
+    pub(crate) async fn read(
+        &mut self,
+        member: &Member,
+        id: Option<u64>,
+    ) -> Result<bool, ClusterError> {
         let records = member.log.read(self.tail.next).await?;
         if records.is_empty() {
             return Ok(false);
         }
         // The owner has accepted these writes, so they must not fail for lack of space here.
         let mut batch = Batch::new().without_size_limit().with_deferred_sync();
-        let (mut gap, mut profile) = (None, None);
+        let mut has_gap = false;
         for (sequence, bytes) in records {
-            if self.start.is_some() && sequence != self.tail.next {
-                gap = Some(self.tail.next);
+            has_gap = self.start.is_some() && sequence != self.tail.next;
+            if has_gap {
                 break;
             }
-            self.apply(sequence, bytes, &mut batch, &mut profile)?;
+            self.apply(sequence, bytes, &mut batch)?;
         }
-        if !batch.is_empty() {
-            loop {
-                match member.write_copy(batch.clone()).await {
-                    // Stopping would move this gateway's shards to disks that may be as full.
-                    Err(error @ StoreError::DiskFull { .. }) if id.is_some() => {
-                        let problem = format!("cannot write the local copy: {error}");
-                        member.status.report(Some(problem));
-                        sleep(DISK_FULL_PAUSE).await;
-                    }
-                    result => break result.map_err(ClusterError::Copy)?,
+        while !batch.is_empty() {
+            match member.write_copy(batch.clone()).await {
+                Ok(()) => break,
+                // Stopping would move this gateway's shards to disks that may be as full.
+                Err(error @ StoreError::DiskFull { .. }) if id.is_some() => {
+                    let problem = format!("cannot write the local copy: {error}");
+                    member.status.lock().problem = Some(problem);
+                    sleep(DISK_FULL_PAUSE).await;
                 }
+                Err(error) => return Err(error.into()),
             }
         }
-        member.status.update(|status| {
-            let position = self.tail.next - 1;
-            let applied = position.saturating_sub(status.position);
-            (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
-            let is_complete = self.start.is_some_and(|start| start <= self.tail.base);
-            (status.checkpoint, status.is_complete) = (self.checkpoint, Some(is_complete));
-            status.is_caught_up |= is_complete && self.tail.next >= self.compared_end;
-            status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
-            let name = profile.as_ref().map(|(_, profile)| profile.name.clone());
-            status.owner = name
-                .or_else(|| status.owner.take())
-                .filter(|_| !self.is_free);
-        });
-        // The owner may be absent from the members log, as an import or an earlier release is.
-        // Older records do not count, so that settings can change while all gateways are stopped.
-        if let Some((sequence, owner)) = profile.filter(|_| !self.is_free)
-            && self.joined_at.is_some_and(|end| sequence >= end)
-        {
-            member.profile.check(&owner)?;
-        }
-        if let Some(missing) = gap {
-            if member.log.bounds().await?.start <= missing {
-                return Err(Failure::Retry(format!("record {missing} is missing")));
+        self.report(member, id);
+        if has_gap {
+            if member.log.bounds().await?.start <= self.tail.next {
+                return Err(missing(self.tail.next));
             }
             // The owner has compacted the log past this gateway's position.
             *self = Self::new();
-            (member.status)
-                .update(|status| (status.is_caught_up, status.is_complete) = (false, Some(false)));
-            let cleared = clear(&*member.copy, KeyRange::all()).await;
-            cleared.map_err(ClusterError::Copy)?;
+            self.report(member, id);
+            member.clear_copy().await?;
         }
         Ok(true)
+    }
+
+    fn report(&self, member: &Member, id: Option<u64>) {
+        let (mut status, position) = (member.status.lock(), self.tail.next - 1);
+        let applied = position.saturating_sub(status.position);
+        (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
+        let is_complete = self.start.is_some_and(|start| start <= self.tail.base);
+        (status.checkpoint, status.is_complete) = (self.checkpoint, Some(is_complete));
+        status.is_caught_up = is_complete && (status.is_caught_up || self.has_reached_end());
+        status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
     }
 
     fn apply(
@@ -266,7 +227,6 @@ impl Standby {
         sequence: u64,
         bytes: Bytes,
         batch: &mut Batch,
-        profile: &mut Option<(u64, Profile)>,
     ) -> Result<(), ClusterError> {
         let unreadable = || ClusterError::Unreadable(sequence);
         self.start.get_or_insert(sequence);
@@ -289,7 +249,6 @@ impl Standby {
                 self.member_id = announced.member_id;
                 self.checkpoint.generation = announced.generation;
                 self.checkpoint.origin = announced.origin;
-                *profile = Some((sequence, announced));
             }
             Kind::Part => self.parts.extend_from_slice(&record.payload),
             Kind::Commit => {
@@ -302,14 +261,14 @@ impl Standby {
     }
 
     /// Tries to append a claim. The next read shows whether it counts.
-    async fn claim(&self, member: &Member, id: u64) -> Result<bool, Failure> {
+    async fn claim(&self, member: &Member, id: u64) -> Result<bool, ClusterError> {
         if let Some(start) = self.start.filter(|start| *start > self.tail.base) {
             let (first, last) = (self.tail.base, start - 1);
             let problem = format!("records {first} to {last} were deleted, but are still needed");
-            return Err(Failure::Retry(problem));
+            return Err(unavailable(problem));
         }
         let claim = self.tail.record(Kind::Claim, id, member.profile.encode());
-        (member.status).update(|status| status.claim = Some(claim.sequence));
+        member.status.lock().claim = Some(claim.sequence);
         Ok(member.log.append(claim.sequence, claim.encode()).await?)
     }
 }

@@ -1,6 +1,6 @@
 //! The [`Store`] that the owner gives to the rest of the gateway.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -19,15 +19,22 @@ pub(crate) struct Request {
 /// Reads from the local copy. A write resolves when the log has committed it.
 #[derive(Debug)]
 pub(crate) struct ReplicatedStore {
-    pub(crate) copy: Arc<dyn Store>,
+    /// It ends with the owner, so that a user such as a slow admin request cannot keep it open.
+    pub(crate) copy: Weak<Arc<dyn Store>>,
     pub(crate) requests: mpsc::Sender<Request>,
     /// The end of the owner's lease.
     pub(crate) deadline: Arc<Mutex<Instant>>,
 }
 
+impl ReplicatedStore {
+    fn copy(&self) -> Result<Arc<Arc<dyn Store>>, StoreError> {
+        self.copy.upgrade().ok_or(StoreError::Closed)
+    }
+}
+
 impl Store for ReplicatedStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        self.copy.get(key)
+        Box::pin(async move { self.copy()?.get(key).await })
     }
 
     fn scan(
@@ -35,11 +42,11 @@ impl Store for ReplicatedStore {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        self.copy.scan(range, limit)
+        Box::pin(async move { self.copy()?.scan(range, limit).await })
     }
 
     fn summarize(&self, range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
-        self.copy.summarize(range)
+        Box::pin(async move { self.copy()?.summarize(range).await })
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
@@ -53,7 +60,7 @@ impl Store for ReplicatedStore {
     }
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        self.copy.stats()
+        Box::pin(async move { self.copy()?.stats().await })
     }
 
     fn is_fenced(&self) -> bool {

@@ -2,14 +2,49 @@
 
 use std::cmp::Reverse;
 
+use weida_bridge::adapter::members::{GatewayPhase, GatewayView, ShardView};
+
+use crate::Checkpoints;
 use crate::members_log::{Announcement, Phase, Role, ShardReport};
 use crate::placement::{Assignment, Holders, place};
 use crate::roster::{Health, Roster};
-use crate::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
+
+/// A gateway's view of its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// Whether this gateway has found the others, and its settings match theirs.
+    pub has_joined: bool,
+    /// The known gateways, including this one, ordered by name.
+    pub gateways: Vec<GatewayView>,
+    /// All shards, in order.
+    pub shards: Vec<ShardView>,
+    /// Why this gateway cannot read or write one of its logs at the moment.
+    pub problem: Option<String>,
+    /// The checkpoints of all shards, in order. Save them, and give them to the next coordinator.
+    /// A closed copy without a checkpoint can be deleted.
+    pub checkpoints: Vec<Checkpoints>,
+}
+
+impl ClusterStatus {
+    /// Returns the status of a gateway that has not read any log yet, with one shard for each of
+    /// the checkpoints of its last run.
+    #[must_use]
+    pub fn new(checkpoints: Vec<Checkpoints>) -> Self {
+        let shard = |index| ShardView {
+            index,
+            ..ShardView::default()
+        };
+        Self {
+            shards: (0..checkpoints.len()).map(shard).collect(),
+            checkpoints,
+            ..Self::default()
+        }
+    }
+}
 
 /// The cluster at one moment.
 pub(crate) struct View<'a> {
-    own_id: u64,
+    own: &'a Announcement,
     members: Vec<(&'a Announcement, Health)>,
     /// The gateways that can be given shards.
     candidates: Vec<&'a Announcement>,
@@ -17,14 +52,14 @@ pub(crate) struct View<'a> {
     excluded: Vec<(&'a Announcement, &'a Announcement)>,
     /// Whether this gateway is excluded, and has fewer connections than a candidate.
     pub(crate) is_cut_off: bool,
-    shards: Vec<ShardView<'a>>,
+    shards: Vec<ShardReports<'a>>,
     holders: Vec<Holders>,
     /// This is empty if there is no candidate.
     assignments: Vec<Assignment>,
 }
 
 #[derive(Clone, Default)]
-struct ShardView<'a> {
+struct ShardReports<'a> {
     owner: Option<(&'a Announcement, &'a ShardReport)>,
     /// Orders gateways that report the same shard as theirs.
     rank: (bool, u64),
@@ -42,58 +77,42 @@ fn reaches(from: &Announcement, to: &Announcement) -> bool {
     from.id == to.id || (from.reaches.as_ref()).is_none_or(|ids| ids.contains(&to.id))
 }
 
-fn are_connected(one: &Announcement, other: &Announcement) -> bool {
-    reaches(one, other) && reaches(other, one)
-}
-
 fn is_available((member, health): &(&Announcement, Health)) -> bool {
     *health == Health::Responsive && matches!(member.phase, Phase::Joining | Phase::Active)
 }
 
 impl<'a> View<'a> {
-    pub(crate) fn new(roster: &'a Roster, shard_count: usize) -> Self {
-        let members = roster.members();
+    pub(crate) fn new(roster: &'a Roster) -> Self {
+        let (members, shard_count) = (roster.members(), roster.own.checkpoints.len());
         // The candidates are all connected to each other. The gateways that are easiest to reach
         // come first, and among those the owners.
-        let available = || {
-            members
-                .iter()
-                .copied()
-                .filter(is_available)
-                .map(|member| member.0)
-        };
+        let available = members.iter().copied().filter(is_available);
+        let available = Vec::from_iter(available.map(|member| member.0));
         let rank = |member: &Announcement| {
-            let both_ways = available().filter(|other| are_connected(other, member));
-            (
-                both_ways.count(),
-                available().filter(|other| reaches(other, member)).count(),
-            )
+            let reaching = available.iter().filter(|other| reaches(other, member));
+            let both_ways = reaching.clone().filter(|other| reaches(member, other));
+            (both_ways.count(), reaching.count())
         };
-        let mut ranked = Vec::from_iter(available());
+        let mut ranked = available.clone();
         ranked.sort_by_cached_key(|member| {
             let mut roles = member.shards.iter().map(|report| report.role);
-            Reverse((
-                rank(member),
-                roles.any(|role| matches!(role, Role::Owner { .. })),
-            ))
+            let is_owner = roles.any(|role| matches!(role, Role::Owner { .. }));
+            Reverse((rank(member), is_owner))
         });
         let (mut candidates, mut excluded) = (Vec::<&Announcement>::new(), Vec::new());
         for member in ranked {
-            match candidates
-                .iter()
-                .find(|other| !are_connected(member, other))
-            {
+            let is_apart =
+                |other: &&&Announcement| !reaches(member, other) || !reaches(other, member);
+            match candidates.iter().find(is_apart) {
                 Some(other) => excluded.push((member, *other)),
                 None => candidates.push(member),
             }
         }
         candidates.sort_by_key(|member| member.id);
-        let mut own = excluded
-            .iter()
-            .filter(|(member, _)| member.id == roster.own.id);
-        let is_cut_off = own.any(|(member, other)| rank(member) < rank(other));
+        let is_cut_off = (excluded.iter())
+            .any(|(member, other)| member.id == roster.own.id && rank(member) < rank(other));
 
-        let mut shards = vec![ShardView::default(); shard_count];
+        let mut shards = vec![ShardReports::default(); shard_count];
         let mut holders = vec![Holders::default(); shard_count];
         for &(member, health) in members.iter().filter(|member| member.1 != Health::Silent) {
             let is_responsive = health == Health::Responsive;
@@ -120,14 +139,14 @@ impl<'a> View<'a> {
                 }
             }
         }
-        let is_settled = |(shard, holders): (&ShardView<'_>, &Holders)| {
+        let is_settled = |(shard, holders): (&ShardReports<'_>, &Holders)| {
             shard.is_owned == holders.owner.is_some()
         };
         let rebalance = members.iter().all(|member| member.1 != Health::Overdue)
             && shards.iter().zip(&holders).all(is_settled);
         let assignments = place(&holders, candidates.len(), rebalance);
         Self {
-            own_id: roster.own.id,
+            own: &roster.own,
             members,
             candidates,
             excluded,
@@ -139,7 +158,7 @@ impl<'a> View<'a> {
     }
 
     fn is_self(&self, candidate: usize) -> bool {
-        self.candidates[candidate].id == self.own_id
+        self.candidates[candidate].id == self.own.id
     }
 
     fn assigned_follower(&self, index: usize) -> Option<usize> {
@@ -154,11 +173,6 @@ impl<'a> View<'a> {
     /// Returns whether a gateway has found that the shard's log has lost changes.
     pub(crate) fn is_lost(&self, index: usize) -> bool {
         self.shards[index].is_lost
-    }
-
-    /// Returns whether all running gateways are connected to each other.
-    pub(crate) const fn is_connected(&self) -> bool {
-        self.excluded.is_empty()
     }
 
     /// Returns why a gateway gets no shards.
@@ -216,14 +230,14 @@ impl<'a> View<'a> {
         let members = self.members.iter();
         let members = members
             .filter(|(member, health)| *health == Health::Responsive || !is_restarted(member));
-        let mut gateways = Vec::from_iter(members.map(|(member, health)| GatewayStatus {
+        let mut gateways = Vec::from_iter(members.map(|(member, health)| GatewayView {
             name: member.profile.name.clone(),
             address: member.profile.address.clone(),
-            is_self: member.id == self.own_id,
+            is_self: member.id == self.own.id,
             state: match (health, member.phase) {
                 (Health::Silent, _) => GatewayPhase::Silent,
                 (_, Phase::Joining) => GatewayPhase::Joining,
-                (_, Phase::Active) => GatewayPhase::Active,
+                (_, Phase::Active) => GatewayPhase::Running,
                 (_, Phase::Leaving | Phase::Left) => GatewayPhase::Leaving,
             },
             shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
@@ -238,12 +252,12 @@ impl<'a> View<'a> {
             gateways,
             shards: Vec::from_iter((0..self.shards.len()).map(|index| self.shard_status(index))),
             problem,
-            checkpoints: Vec::new(),
+            checkpoints: self.own.checkpoints.clone(),
         }
     }
 
-    fn shard_status(&self, index: usize) -> ShardStatus {
-        let ShardView {
+    fn shard_status(&self, index: usize) -> ShardView {
+        let ShardReports {
             owner, followers, ..
         } = &self.shards[index];
         let own = followers.iter().find(|(at, _)| self.is_self(*at));
@@ -258,17 +272,35 @@ impl<'a> View<'a> {
             Some((_, report)) => Some(report.position),
             None => reports.clone().map(|report| report.position).max(),
         };
-        ShardStatus {
+        let later_copy = self.later_copy(index);
+        let lost = self.is_lost(index).then(|| {
+            let gateway = later_copy.as_ref().unwrap_or(&self.own.profile.name);
+            format!(
+                "its stream has lost acknowledged records; run `weida-gateway cluster recover` on \
+                 {gateway}"
+            )
+        });
+        ShardView {
             index,
             owner: owner.map(|(owner, _)| owner.profile.name.clone()),
-            owner_address: owner.and_then(|(owner, _)| owner.profile.address.clone()),
-            is_local: owner.is_some_and(|(owner, _)| owner.id == self.own_id),
+            is_local: owner.is_some_and(|(owner, _)| owner.id == self.own.id),
             standby: standby.map(|(standby, _)| self.candidates[*standby].profile.name.clone()),
             position: position.unwrap_or(0),
             lag: standby.map_or(0, |(_, report)| report.lag),
-            problem: reports.find_map(|report| report.problem.clone()),
+            problem: lost.or_else(|| reports.find_map(|report| report.problem.clone())),
             is_lost: self.is_lost(index),
-            is_copy_unused: false,
+            later_copy,
         }
+    }
+
+    /// Returns the gateway with the latest copy of a lost shard, if that is later than this one's.
+    fn later_copy(&self, index: usize) -> Option<String> {
+        let copy = |member: &Announcement| member.checkpoints.get(index)?.copy;
+        let running = self
+            .members
+            .iter()
+            .filter(|member| member.1 != Health::Silent);
+        let (latest, _) = running.max_by_key(|member| copy(member.0))?;
+        (self.is_lost(index) && copy(latest) > copy(self.own)).then(|| latest.profile.name.clone())
     }
 }

@@ -52,8 +52,6 @@ pub(crate) use self::handlers::dry_run::TestMessage;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
 
-#[cfg(feature = "cluster")]
-pub(crate) use self::handlers::bans::Disconnected;
 use self::handlers::{
     bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,
     queues, routes, sessions, spools, tap, topology,
@@ -161,16 +159,13 @@ impl AdminServer {
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = AccessControl::new(config, certificates.transpose()?);
-        let router = router(&access, Arc::clone(&state), relay.clone(), config.dashboard);
-        let shards = relay.map(|relay| relay.serve(state, Arc::clone(&access)));
+        let router = router(&access, state, relay, config.dashboard);
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("admin".into())
             .spawn(move || {
-                // The task ends with the runtime.
-                drop(shards.map(|shards| runtime.spawn(shards)));
                 runtime.block_on(serve(listener, local, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();

@@ -99,7 +99,7 @@ pub fn description() -> utoipa::openapi::OpenApi {
         for operation in methods.into_iter().flatten() {
             let responses = &mut operation.responses.responses;
             let scope = Scope::of(path);
-            if scope != Scope::Gateway {
+            if !matches!(scope, Scope::Gateway | Scope::AllGateways) {
                 let entry = responses.entry("503".to_owned());
                 entry.or_insert_with(|| Response::new("the shard is unavailable").into());
             }
@@ -131,7 +131,7 @@ fn shard_parameter(scope: Scope) -> Option<Parameter> {
     let description = match scope {
         Scope::Shard => "the shard, in a cluster with several. Default: 0",
         Scope::ShardOrGateway => "ask the owner of this shard instead of this gateway",
-        Scope::Primary | Scope::Gateway => return None,
+        Scope::Primary | Scope::AllGateways | Scope::Gateway => return None,
     };
     let parameter = ParameterBuilder::new()
         .name("shard")

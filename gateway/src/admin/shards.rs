@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::Json;
+use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use weida_bridge::BoxFuture;
 
-use super::access::{AccessControl, Caller};
+use super::MAX_BODY;
+use super::handlers::bans::Disconnected;
 use super::paging::ApiQuery;
 use super::problem::Problem;
 use crate::monitor::GatewayState;
@@ -25,21 +27,9 @@ pub(crate) trait ShardRelay: Send + Sync {
         shard: usize,
         request: Request,
     ) -> BoxFuture<'a, Result<Response, Problem>>;
-
-    /// Repeats a `disconnect` request at the other gateways, and returns the sum of their counts.
-    fn disconnect<'a>(
-        &'a self,
-        state: &'a GatewayState,
-        caller: Caller,
-        uri: Uri,
-    ) -> BoxFuture<'a, Result<usize, Problem>>;
-
-    /// Handles the requests of other gateways. Never returns.
-    fn serve(&self, state: Arc<GatewayState>, access: Arc<AccessControl>)
-    -> BoxFuture<'static, ()>;
 }
 
-/// The state of [`select`]. Only a gateway in a cluster has a relay.
+/// The state of [`select`]. Only a gateway in a cluster with several shards has a relay.
 type Selector = (Arc<GatewayState>, Option<Arc<dyn ShardRelay>>);
 
 /// The selection of a shard.
@@ -55,8 +45,10 @@ pub(super) enum Scope {
     Shard,
     /// In the selected shard, or else in the gateway that receives it.
     ShardOrGateway,
-    /// In shard 0.
+    /// In shard 0, or while that has no owner in the gateway that receives it.
     Primary,
+    /// In one shard of each gateway, because the shards of a gateway share their connections.
+    AllGateways,
     /// In the gateway that receives it.
     Gateway,
 }
@@ -66,8 +58,7 @@ impl Scope {
     pub(super) fn of(path: &str) -> Self {
         let endpoint = path.strip_prefix("/api/v1/").unwrap_or_default();
         match endpoint.split(['/', ':']).next().unwrap_or_default() {
-            // The handler calls the other gateways itself.
-            _ if endpoint == "sessions:disconnect" => Self::Gateway,
+            _ if endpoint == "sessions:disconnect" => Self::AllGateways,
             "topology" | "history" | "listeners" | "brokers" | "peers" | "routes"
             | "deadletters" | "spools" | "queues" | "sessions" => Self::Shard,
             "status" | "events" | "refusals" => Self::ShardOrGateway,
@@ -81,7 +72,7 @@ impl Scope {
 pub(super) async fn select(
     State((state, relay)): State<Selector>,
     ApiQuery(query): ApiQuery<ShardQuery>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
     let count = state.shard_count();
@@ -89,37 +80,66 @@ pub(super) async fn select(
         let detail = format!("there is no shard {shard}; the last one is {}", count - 1);
         return Err(Problem::malformed(detail));
     }
-    let shard = match Scope::of(request.uri().path()) {
-        Scope::Shard => query.shard.or(Some(0)),
-        Scope::ShardOrGateway => query.shard,
-        Scope::Primary => Some(0),
-        Scope::Gateway => None,
+    let Some((relay, cluster)) = relay.zip(state.cluster()) else {
+        return Ok(next.run(request).await);
     };
     let path = request.uri().path();
-    let is_for_all =
-        query.shard.is_none() && (path.ends_with(":pause") || path.ends_with(":resume"));
-    match (relay.filter(|_| count > 1), shard) {
-        (Some(relay), Some(_)) if is_for_all => {
-            let head = request.into_parts().0;
-            let pass = |shard| {
-                relay.pass(
-                    &state,
-                    shard,
-                    Request::from_parts(head.clone(), Body::empty()),
-                )
-            };
-            let responses = join_all((0..count).map(pass)).await.into_iter();
-            let mut responses = responses.collect::<Result<Vec<_>, _>>()?;
+    let is_pause = path.ends_with(":pause") || path.ends_with(":resume");
+    let shard = match Scope::of(path) {
+        Scope::Shard if is_pause && query.shard.is_none() => {
+            let mut responses = pass_to_all(&*relay, &state, (0..count).collect(), request).await?;
             // A route may run only on shard 0.
             let is_fine = |status| [StatusCode::OK, StatusCode::NOT_FOUND].contains(&status);
-            let failed = responses
-                .iter()
-                .position(|response| !is_fine(response.status()));
+            let failed = (responses.iter()).position(|response| !is_fine(response.status()));
             return Ok(responses.swap_remove(failed.unwrap_or(0)));
         }
-        (Some(relay), Some(shard)) => return relay.pass(&state, shard, request).await,
-        (Some(relay), None) => drop(request.extensions_mut().insert(relay)),
-        (None, _) => {}
+        Scope::AllGateways => {
+            let gateways = cluster.gateways.iter();
+            let shards = gateways.filter_map(|gateway| gateway.shards.first().copied());
+            return add_up(pass_to_all(&*relay, &state, shards.collect(), request).await?).await;
+        }
+        Scope::Shard => query.shard.or(Some(0)),
+        Scope::ShardOrGateway => query.shard,
+        Scope::Primary => cluster.active.is_some().then_some(0),
+        Scope::Gateway => None,
+    };
+    match shard {
+        Some(shard) => relay.pass(&state, shard, request).await,
+        None => Ok(next.run(request).await),
     }
-    Ok(next.run(request).await)
+}
+
+/// Passes a request without a body to several shards at once.
+async fn pass_to_all(
+    relay: &dyn ShardRelay,
+    state: &GatewayState,
+    shards: Vec<usize>,
+    request: Request,
+) -> Result<Vec<Response>, Problem> {
+    let (head, mut passes) = (request.into_parts().0, Vec::new());
+    for shard in shards {
+        passes.push(relay.pass(
+            state,
+            shard,
+            Request::from_parts(head.clone(), Body::empty()),
+        ));
+    }
+    // A shard that is unavailable must not cancel the requests to the others.
+    join_all(passes).await.into_iter().collect()
+}
+
+/// Returns the total number of disconnected clients, or the first failure.
+async fn add_up(responses: Vec<Response>) -> Result<Response, Problem> {
+    let mut disconnected = 0;
+    for response in responses {
+        if !response.status().is_success() {
+            return Ok(response);
+        }
+        let body = to_bytes(response.into_body(), MAX_BODY).await;
+        let count = serde_json::from_slice::<Disconnected>(&body.unwrap_or_default());
+        disconnected += count
+            .map_err(|_| Problem::busy("a gateway did not respond; try again"))?
+            .disconnected;
+    }
+    Ok(Json(Disconnected { disconnected }).into_response())
 }

@@ -80,8 +80,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         ));
     }
     #[cfg(feature = "cluster")]
-    if let Some(cluster) = &config.cluster {
-        return super::cluster_command::run_store(&config, cluster, &arguments.command);
+    if let Some(cluster) = crate::cluster::Cluster::new(config.clone().into()) {
+        return super::cluster_command::run_store(&cluster, &arguments.command);
     }
     run_on(&config, &config.store, &arguments.command)
 }

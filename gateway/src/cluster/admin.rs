@@ -10,23 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, DefaultBodyLimit, Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use weida_bridge::BoxFuture;
-use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ServiceListener, ShardNetwork};
+use weida_bridge::cluster::{Channel, ServiceListener, ShardNetwork};
 use weida_net::http::{HttpClient, HttpEndpoint, HttpOptions};
 
-use super::ban_sync;
 use crate::admin::access::{AccessControl, Caller};
 use crate::admin::listener::{CONNECTION_LIFETIME, ClientInfo};
 use crate::admin::problem::Problem;
@@ -44,8 +42,6 @@ const PASSED_HEADERS: [HeaderName; 2] = [
 ];
 /// How long a request waits for the shard's owner. This covers a handover.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval at which a shard that is starting is checked.
-const START_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stream lasts after its shard was removed, so that a tap can send its last line.
 const STREAM_END_DELAY: Duration = Duration::from_millis(500);
 /// The most streams from shards, such as events and taps, so that they leave connections free.
@@ -54,13 +50,14 @@ const MAX_STREAMS: usize = 32;
 /// Sends requests to shards.
 #[derive(Debug)]
 pub(crate) struct Relay {
+    network: Arc<ShardNetwork>,
     streams: Arc<Semaphore>,
 }
 
-impl Default for Relay {
-    fn default() -> Self {
+impl Relay {
+    pub(crate) fn new(network: Arc<ShardNetwork>) -> Self {
         let streams = Arc::new(Semaphore::new(MAX_STREAMS));
-        Self { streams }
+        Self { network, streams }
     }
 }
 
@@ -75,7 +72,9 @@ impl ShardRelay for Relay {
             let caller = request.extensions_mut().remove::<Caller>();
             let caller = caller.ok_or_else(|| Problem::forbidden("the request has no caller"))?;
             let connection = request.extensions_mut().remove::<ConnectInfo<ClientInfo>>();
-            let response = send(state, shard, &caller, request).await?;
+            let channel = timeout(CONNECT_TIMEOUT, self.network.connect(shard, SERVICE)).await;
+            let channel = channel.map_err(|_timeout| unreachable(state, shard))?;
+            let response = send(channel, shard, &caller, request).await?;
             if response.body().size_hint().exact().is_some() {
                 return Ok(response);
             }
@@ -85,63 +84,14 @@ impl ShardRelay for Relay {
                 connection.extra_lifetime.get_or_init(|| STREAM_LIFETIME);
             }
             let hold_permit = move |_: &_| _ = &permit;
-            Ok(
-                response
-                    .map(|body| Body::from_stream(body.into_data_stream().inspect(hold_permit))),
-            )
+            let stream = |body: Body| body.into_data_stream().inspect(hold_permit);
+            Ok(response.map(|body| Body::from_stream(stream(body))))
         })
-    }
-
-    fn disconnect<'a>(
-        &'a self,
-        state: &'a GatewayState,
-        caller: Caller,
-        uri: Uri,
-    ) -> BoxFuture<'a, Result<usize, Problem>> {
-        // One shard of each gateway suffices, because its shards have the same `Security`.
-        let gateways = state.cluster().into_iter().flat_map(|view| view.gateways);
-        let others = gateways.filter(|gateway| !gateway.is_self);
-        let shards = Vec::from_iter(others.filter_map(|gateway| gateway.shards.first().copied()));
-        Box::pin(async move {
-            let request = |shard| disconnect_at(state, shard, &caller, uri.clone());
-            join_all(shards.into_iter().map(request))
-                .await
-                .into_iter()
-                .sum()
-        })
-    }
-
-    fn serve(
-        &self,
-        state: Arc<GatewayState>,
-        access: Arc<AccessControl>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(serve(state, access))
-    }
-}
-
-/// Repeats a `disconnect` request at the owner of `shard`, and returns its count.
-async fn disconnect_at(
-    state: &GatewayState,
-    shard: usize,
-    caller: &Caller,
-    uri: Uri,
-) -> Result<usize, Problem> {
-    let mut request = Request::new(Body::empty());
-    (*request.method_mut(), *request.uri_mut()) = (Method::POST, uri);
-    let response = send(state, shard, caller, request).await?;
-    let status = response.status();
-    let body = to_bytes(response.into_body(), MAX_BODY).await;
-    match serde_json::from_slice(&body.unwrap_or_default()) {
-        Ok(crate::admin::Disconnected { disconnected }) => Ok(disconnected),
-        Err(_problem) => Err(Problem::busy(format!(
-            "the owner of shard {shard} returned HTTP {status}; try again"
-        ))),
     }
 }
 
 async fn send(
-    state: &GatewayState,
+    channel: Channel,
     shard: usize,
     caller: &Caller,
     mut request: Request,
@@ -156,9 +106,6 @@ async fn send(
     *request.headers_mut() = headers;
     *request.version_mut() = Version::HTTP_11;
 
-    let network = state.network().ok_or_else(|| unreachable(state, shard))?;
-    let channel = timeout(CONNECT_TIMEOUT, network.connect(shard, SERVICE)).await;
-    let channel = channel.map_err(|_timeout| unreachable(state, shard))?;
     let endpoint = HttpEndpoint::stream(Box::new(channel));
     let client = HttpClient::new(endpoint, HttpOptions::default());
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
@@ -192,66 +139,23 @@ fn unavailable(detail: String) -> Problem {
     Problem::new(status, "shard_unavailable", "shard unavailable").with_detail(detail)
 }
 
-/// Serves the shards that this gateway runs, and keeps its bans up to date. Never returns.
-async fn serve(state: Arc<GatewayState>, access: Arc<AccessControl>) {
-    let mut changes = state.shards.subscribe();
-    let network = loop {
-        match state.network() {
-            Some(network) => break network,
-            // This cannot fail, because `state` has the sender.
-            None => drop(changes.changed().await),
-        }
-    };
-    let mut tasks = JoinSet::new();
-    tasks.spawn(ban_sync::follow(Arc::clone(&state), Arc::clone(network)));
-    let mut served = Vec::<Arc<GatewayState>>::new();
-    loop {
-        let shards = changes.borrow_and_update().clone();
-        for (&index, shard) in &shards {
-            if served.iter().any(|known| Arc::ptr_eq(known, shard)) {
-                continue;
-            }
-            if index == PRIMARY_SHARD {
-                tasks.spawn(ban_sync::publish(Arc::clone(shard), Arc::clone(network)));
-            }
-            tasks.spawn(serve_shard(
-                index,
-                Arc::clone(network),
-                Arc::clone(shard),
-                Arc::clone(&access),
-            ));
-        }
-        served = shards.into_values().collect();
-        while tasks.try_join_next().is_some() {}
-        drop(changes.changed().await);
-    }
-}
-
-async fn serve_shard(
+/// Handles the requests for a shard that has started, until it is removed or the task is dropped.
+pub(crate) fn serve(
     index: usize,
-    network: Arc<ShardNetwork>,
+    network: &ShardNetwork,
     shard: Arc<GatewayState>,
     access: Arc<AccessControl>,
-) {
+) -> AbortOnDropHandle<io::Result<()>> {
     let removed = shard.removed.clone();
-    // A shard that is starting has no routes or sessions yet, so its responses would be wrong.
-    while !shard.has_components() {
-        if timeout(START_INTERVAL, removed.cancelled()).await.is_ok() {
-            return;
-        }
-    }
     let listener = ChannelListener(network.listen(index, SERVICE));
     let operate = operate_endpoints().route_layer(from_fn(require_operate));
+    let caller = from_fn_with_state((access, removed.clone()), run_for_caller);
     let router: Router = (view_endpoints().merge(operate))
         .layer(DefaultBodyLimit::max(MAX_BODY))
-        .layer(from_fn_with_state(
-            (access, removed.clone()),
-            run_for_caller,
-        ))
+        .layer(caller)
         .with_state(shard);
     let server = axum::serve(listener, router).with_graceful_shutdown(removed.cancelled_owned());
-    // The server does not fail, because the listener does not.
-    let _: io::Result<()> = server.await;
+    AbortOnDropHandle::new(tokio::spawn(server.into_future()))
 }
 
 /// Checks the role again, so that a mistake of the other gateway cannot grant more.

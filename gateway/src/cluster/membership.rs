@@ -1,6 +1,5 @@
 //! This gateway's view of its cluster, and the alarms and metrics that follow from it.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -10,20 +9,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
+use weida_bridge::adapter::members::{GatewayPhase, ShardView};
 use weida_bridge::cluster::{PRIMARY_SHARD, ShardNetwork};
 use weida_bridge::metrics::DescriptorEncoder;
-use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
+use weida_cluster::ClusterStatus;
 
 use super::notes;
-use crate::monitor::{Alarm, ClusterView, GatewayState, GatewayView, Membership, ShardView, alarm};
+use crate::monitor::{Alarm, ClusterView, GatewayState, Membership, alarm};
 
 /// How long the log may be unavailable, or a shard without an owner, before it counts as an outage.
 /// A leader election or a handover takes less time.
 const OUTAGE_DELAY: Duration = Duration::from_secs(10);
 
 const UNREACHABLE: &str = "cannot reach the owner; allow UDP between the gateways";
-
-const LOST: &str = "its stream has lost acknowledged records; run `weida-gateway cluster recover`";
 
 /// The metrics of a cluster, as one gateway sees it.
 pub(super) mod metrics {
@@ -39,48 +37,12 @@ pub(super) mod metrics {
     }
 }
 
-impl From<&GatewayStatus> for GatewayView {
-    fn from(status: &GatewayStatus) -> Self {
-        Self {
-            name: status.name.clone(),
-            address: status.address.clone(),
-            state: match status.state {
-                GatewayPhase::Joining => "joining",
-                GatewayPhase::Active => "running",
-                GatewayPhase::Leaving => "leaving",
-                GatewayPhase::Silent => "silent",
-            },
-            is_self: status.is_self,
-            shards: status.shards.clone(),
-            problem: status.problem.clone(),
-        }
-    }
-}
-
-impl From<&ShardStatus> for ShardView {
-    fn from(status: &ShardStatus) -> Self {
-        Self {
-            index: status.index,
-            owner: status.owner.clone(),
-            standby: status.standby.clone(),
-            is_local: status.is_local,
-            position: status.position,
-            lag: status.lag,
-            problem: match status.is_lost {
-                true => Some(LOST.to_owned()),
-                false => status.problem.clone(),
-            },
-        }
-    }
-}
-
 #[derive(Debug)]
 struct Member {
     cluster: String,
     gateway: String,
-    shards: usize,
     status: watch::Receiver<ClusterStatus>,
-    network: Option<Arc<ShardNetwork>>,
+    network: Arc<ShardNetwork>,
     /// When each current outage was first sampled.
     outages: Mutex<BTreeMap<Outage, Instant>>,
     /// Why the gateway cannot serve clients, as of the last sample.
@@ -99,56 +61,43 @@ enum Outage {
 
 impl Member {
     fn is_unreachable(&self, shard: usize) -> bool {
-        (self.network.as_ref()).is_some_and(|network| network.is_unreachable(shard))
+        self.shard_count() > 1 && self.network.is_unreachable(shard)
     }
 }
 
 impl Membership for Member {
     fn view(&self) -> ClusterView {
         let status = self.status.borrow().clone();
-        // The status has no shards before the gateway has read the logs.
-        let shard = |index| {
-            let known = status.shards.iter().find(|shard| shard.index == index);
-            let unknown = ShardView {
-                index,
-                ..ShardView::default()
-            };
-            let mut view = known.map_or(unknown, ShardView::from);
-            if self.is_unreachable(index) {
-                view.problem.get_or_insert_with(|| UNREACHABLE.to_owned());
-            }
-            view
-        };
-        let shards: Vec<_> = (0..self.shards).map(shard).collect();
-        let gateway = |gateway| {
-            let mut view = GatewayView::from(gateway);
-            view.problem = view.problem.or_else(|| notes::difference(&status, gateway));
-            view
-        };
-        let primary = shard(PRIMARY_SHARD);
+        let (mut gateways, mut shards) = (status.gateways.clone(), status.shards.clone());
+        for gateway in gateways
+            .iter_mut()
+            .filter(|gateway| gateway.problem.is_none())
+        {
+            gateway.problem = notes::difference(&status, gateway);
+        }
+        for shard in (shards.iter_mut()).filter(|shard| self.is_unreachable(shard.index)) {
+            shard.problem.get_or_insert_with(|| UNREACHABLE.to_owned());
+        }
+        let is_active = shards.iter().any(|shard| shard.is_local);
         ClusterView {
             name: self.cluster.clone(),
             gateway: self.gateway.clone(),
-            role: match shards.iter().any(|shard| shard.is_local) {
-                true => "active",
-                false => "standby",
-            },
-            active: primary.owner,
-            position: primary.position,
+            role: if is_active { "active" } else { "standby" },
+            active: shards[PRIMARY_SHARD].owner.clone(),
+            position: shards[PRIMARY_SHARD].position,
             lag: shards.iter().map(|shard| shard.lag).max().unwrap_or(0),
-            problem: status.problem.clone(),
-            gateways: status.gateways.iter().map(gateway).collect(),
+            problem: status.problem,
+            gateways,
             shards,
         }
     }
 
     fn shard_count(&self) -> usize {
-        self.shards
+        self.network.shards()
     }
 
     fn is_standby(&self) -> bool {
-        let status = self.status.borrow();
-        self.shards == 1 && !status.shards.iter().any(|shard| shard.is_local)
+        self.shard_count() == 1 && !self.status.borrow().shards[PRIMARY_SHARD].is_local
     }
 
     fn joined(&self) -> BoxFuture<'_, bool> {
@@ -178,7 +127,7 @@ impl Membership for Member {
         let problem = status.problem.as_ref();
         let problem = problem.filter(|_| has_lasted(Outage::OwnLogs));
         // A gateway that can still write one of its shards has a problem with single logs only.
-        let works = |shard: &ShardStatus| shard.is_local && shard.problem.is_none();
+        let works = |shard: &ShardView| shard.is_local && shard.problem.is_none();
         let is_connected = status.shards.iter().any(works);
         let mut cut_off = problem.filter(|_| !is_connected).map(describe);
         let log_alarm = |subject: &str, message| alarm("cluster_log_unavailable", subject, message);
@@ -187,14 +136,15 @@ impl Membership for Member {
         let (mut unowned, mut unreachable) = (0, 0);
         for shard in status.shards.iter().filter(|_| cut_off.is_none()) {
             let subject = format!("shard {}", shard.index);
-            if let Some(problem) = &shard.problem
+            if let Some(problem) = shard.problem.as_ref().filter(|_| !shard.is_lost)
                 && has_lasted(Outage::ShardLog(shard.index))
             {
                 alarms.push(log_alarm(&subject, describe(problem)));
             }
             if shard.is_lost {
                 unowned += 1;
-                alarms.push(alarm("shard_lost", &subject, LOST.to_owned()));
+                let message = shard.problem.clone().unwrap_or_default();
+                alarms.push(alarm("shard_lost", &subject, message));
             } else if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
                 unowned += 1;
                 let message = "no gateway owns the shard; its clients and routes are waiting";
@@ -208,7 +158,7 @@ impl Membership for Member {
             }
         }
         for gateway in &status.gateways {
-            let is_running = gateway.state == GatewayPhase::Active;
+            let is_running = gateway.state == GatewayPhase::Running;
             for (code, problem) in [
                 ("gateway_unreachable", gateway.problem.clone()),
                 ("configuration_differs", notes::difference(&status, gateway)),
@@ -219,11 +169,10 @@ impl Membership for Member {
             }
         }
         // If a shard is down for all gateways, a balancer gains nothing by avoiding this one.
-        if unowned + unreachable == self.shards || 2 * unreachable > self.shards {
-            let (down, all) = (unowned + unreachable, self.shards);
-            cut_off = Some(format!(
-                "{down} of {all} shards are unavailable from this gateway"
-            ));
+        let (down, all) = (unowned + unreachable, self.shard_count());
+        if down == all || 2 * unreachable > all {
+            let problem = format!("{down} of {all} shards are unavailable from this gateway");
+            cut_off = Some(problem);
         }
         *self.outages.lock() = current;
         *self.cut_off.lock() = cut_off;
@@ -234,10 +183,15 @@ impl Membership for Member {
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let view = self.view();
         let mut family = metrics::GATEWAYS.describe(encoder)?;
-        for state in ["joining", "running", "leaving", "silent"] {
+        for (state, label) in [
+            (GatewayPhase::Joining, "joining"),
+            (GatewayPhase::Running, "running"),
+            (GatewayPhase::Leaving, "leaving"),
+            (GatewayPhase::Silent, "silent"),
+        ] {
             let gateways = view.gateways.iter();
             let count = gateways.filter(|gateway| gateway.state == state).count();
-            let labels = [("state", state)];
+            let labels = [("state", label)];
             (family.encode_family(&labels)?).encode_gauge(&(count as f64))?;
         }
         let mut family = metrics::LAG.describe(encoder)?;
@@ -260,34 +214,23 @@ impl Membership for Member {
 
 impl GatewayState {
     /// Marks the gateway as a member of a cluster. Later calls have no effect.
-    ///
-    /// `network` is `None` with one shard.
+    /// `status` must have all shards.
     pub(crate) fn join_cluster(
         &self,
         cluster: &str,
         gateway: &str,
-        shards: usize,
         status: watch::Receiver<ClusterStatus>,
-        network: Option<Arc<ShardNetwork>>,
+        network: Arc<ShardNetwork>,
     ) {
         self.shared.membership.get_or_init(|| {
             Box::new(Member {
                 cluster: cluster.to_owned(),
                 gateway: gateway.to_owned(),
-                shards,
                 status,
                 network,
                 outages: Mutex::default(),
                 cut_off: Mutex::default(),
             })
         });
-        // The admin server waits for the network.
-        self.shards.send_modify(|_| {});
-    }
-
-    /// Returns the network of a cluster with several shards.
-    pub(crate) fn network(&self) -> Option<&Arc<ShardNetwork>> {
-        let member: &dyn Any = self.membership()?;
-        member.downcast_ref::<Member>()?.network.as_ref()
     }
 }

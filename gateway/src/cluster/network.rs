@@ -7,19 +7,18 @@
 //! Every gateway stays connected to all others, and reports these [`Links`] to the coordinator.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::future::pending;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use tokio::net::lookup_host;
+use tokio::net::{UdpSocket, lookup_host};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,8 +29,9 @@ use weida::{
     RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 use weida_bridge::BoxFuture;
+use weida_bridge::adapter::members::GatewayPhase;
 use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
-use weida_cluster::{ClusterStatus, GatewayPhase, Link, Links};
+use weida_cluster::{ClusterStatus, Links};
 
 use super::address::{Addresses, unspecified};
 use crate::config::ClusterConfig;
@@ -46,7 +46,7 @@ const CHANNEL_WINDOW_BYTES: u64 = 64 << 10;
 /// The time limit for connecting to a gateway, and again for opening a channel.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause after a failed attempt to connect.
+/// The time between two checks of a connection, and between two attempts to connect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long attempts to connect fail before that is logged. A gateway that has just handed over its
@@ -56,78 +56,61 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 /// How long a gateway that stops waits for the delivery of its last bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time between two datagrams that test whether a gateway's port is still open.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between two datagrams of a probe. Linux sends a machine one ICMP error per second, for
+/// the first datagram that arrives, so the probe competes with the packets of QUIC.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a port counts as closed after that was reported. Linux sends one report per second.
-const CLOSED_TIME: Duration = Duration::from_secs(2);
+/// How long a probe lasts, and how long a port counts as closed after that was reported.
+const PROBE_TIME: Duration = Duration::from_millis(1200);
 
 /// This gateway's end of the network. Dropping it closes all connections.
 pub(super) struct Transport {
     /// The address at which other gateways reach this one.
     pub(super) address: String,
     runtime: Runtime,
-    dialer: Arc<Dialer>,
+    pub(super) dialer: Arc<Dialer>,
     _binding: Binding,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
-struct Dialer {
-    /// The main runtime. The admin API dials from its own runtime, which shuts down first.
-    executor: Handle,
-    config: RuntimeConfig,
-    tls: ClientTls,
-    path: String,
+/// The connections to the other gateways.
+#[derive(Debug)]
+pub(super) struct Dialer {
     status: watch::Receiver<ClusterStatus>,
-    /// The other gateways by address.
+    /// The gateways that are not silent, by address.
     peers: Mutex<HashMap<String, Arc<Peer>>>,
-    /// The parent of each [`Peer::removed`].
-    stopped: CancellationToken,
 }
 
 /// The connection to another gateway. Dropping it ends the channels that this gateway has opened.
+#[derive(Debug)]
 struct Peer {
-    address: String,
-    url: String,
+    /// A runtime of its own can close the connection while channels still use it.
     runtime: Runtime,
     requester: Requester,
-    /// It is locked during an attempt to connect.
-    outage: tokio::sync::Mutex<Option<Outage>>,
     /// Set while an outage lasts that has been logged.
     is_unreachable: AtomicBool,
-    /// One for each IP address that the gateway had at the last connection.
-    probes: Mutex<Vec<PortProbe>>,
+    /// The socket addresses that the gateway had at the last connection.
+    targets: Mutex<Vec<SocketAddr>>,
+    /// Starts a probe of these addresses.
+    probe: Notify,
+    /// When the last probe that found all of them closed has ended.
+    closed_at: Mutex<Option<Instant>>,
     removed: CancellationToken,
-}
-
-/// Detects a closed UDP port by ICMP (RFC 1122 §4.1.3.1). Unlike a timeout, this tells a process that
-/// has ended from one that is busy.
-struct PortProbe {
-    socket: UdpSocket,
-    closed_until: Instant,
 }
 
 /// Restricts each connection, as a weida listener does, until it has proved the cluster's key.
 struct KeyHolders;
 
-/// A series of failed attempts to connect.
-struct Outage {
-    since: Instant,
-    retry_at: Instant,
-}
-
 impl Transport {
     /// Accepts channels for the services of `network`, and becomes its dialer.
     pub(super) async fn start(
         cluster: &ClusterConfig,
-        Addresses {
-            bind,
-            mut advertise,
-        }: Addresses,
+        addresses: Addresses,
         identity: &Identity,
         network: &Arc<ShardNetwork>,
         status: watch::Receiver<ClusterStatus>,
     ) -> Result<Self, RunError> {
+        let (bind, mut advertise) = (addresses.bind, addresses.advertise);
         let config = runtime_config(cluster.lease.get());
         let trust = Trust::pin(identity.fingerprint().map_err(fatal)?);
         let path = format!("/cluster/{}", cluster.name);
@@ -141,35 +124,27 @@ impl Transport {
         let bound_port = binding.local_addr().port();
         advertise.port.get_or_insert(bound_port);
 
-        let dialer = Arc::new(Dialer {
-            executor: Handle::current(),
-            config,
-            tls: ClientTls::new(trust).with_identity(identity.clone()),
-            path,
-            status,
-            peers: Mutex::default(),
-            stopped: CancellationToken::new(),
-        });
+        let (tls, peers) = (ClientTls::new(trust), Mutex::default());
+        let (tls, dialer) = (
+            tls.with_identity(identity.clone()),
+            Arc::new(Dialer { status, peers }),
+        );
         network.set_dialer(Arc::<Dialer>::clone(&dialer));
         let mut tasks = JoinSet::new();
         tasks.spawn(accept(replier, Arc::clone(network)));
-        tasks.spawn(Arc::clone(&dialer).disconnect_former_members());
+        tasks.spawn(Arc::clone(&dialer).follow_members(config, tls, path));
         Ok(Self {
             address: advertise.to_string(),
             runtime,
             dialer,
             _binding: binding,
-            _tasks: tasks,
+            tasks,
         })
     }
 
-    pub(super) fn links(&self) -> Arc<dyn Links> {
-        Arc::<Dialer>::clone(&self.dialer)
-    }
-
     /// Delivers the data of the channels that were shut down, and closes all connections.
-    pub(super) async fn close(self) {
-        self.dialer.stopped.cancel();
+    pub(super) async fn close(mut self) {
+        self.tasks.shutdown().await;
         let peers = std::mem::take(&mut *self.dialer.peers.lock());
         let runtimes = peers.values().map(|peer| peer.runtime.clone());
         let runtimes = runtimes.chain([self.runtime.clone()]);
@@ -180,7 +155,6 @@ impl Transport {
 
 impl Drop for Transport {
     fn drop(&mut self) {
-        self.dialer.stopped.cancel();
         self.dialer.retain_peers(|_| false);
     }
 }
@@ -196,27 +170,6 @@ impl AccessPolicy for KeyHolders {
     }
 
     fn on_denied(&self, _denied: &DeniedAccess<'_>) {}
-}
-
-impl PortProbe {
-    fn new(address: SocketAddr) -> io::Result<Self> {
-        let socket = UdpSocket::bind((unspecified(address.ip()), 0))?;
-        socket.connect(address)?;
-        socket.set_nonblocking(true)?;
-        let closed_until = Instant::now();
-        Ok(Self {
-            socket,
-            closed_until,
-        })
-    }
-
-    /// Sends a byte, which QUIC ignores. The call fails if an earlier one was refused.
-    fn send(&mut self) {
-        if (self.socket.send(&[0])).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
-        {
-            self.closed_until = Instant::now() + CLOSED_TIME;
-        }
-    }
 }
 
 fn runtime_config(lease: Duration) -> RuntimeConfig {
@@ -271,50 +224,51 @@ async fn confirm(mut request: IncomingRequest, permit: mpsc::OwnedPermit<Channel
 }
 
 impl Dialer {
+    fn peer(&self, address: &str) -> Option<Arc<Peer>> {
+        self.peers.lock().get(address).cloned()
+    }
+
     /// Returns the gateway that owns `shard`, unless that is this one.
     fn owner(&self, shard: usize) -> Option<Arc<Peer>> {
-        let status = self.status.borrow();
-        let shard = status.shards.get(shard).filter(|shard| !shard.is_local)?;
-        Some(self.peer(shard.owner_address.as_ref()?))
+        let gateways = &self.status.borrow().gateways;
+        let mut owners = gateways
+            .iter()
+            .filter(|gateway| gateway.shards.contains(&shard));
+        self.peer(owners.find(|owner| !owner.is_self)?.address.as_ref()?)
     }
 
-    fn peer(&self, address: &str) -> Arc<Peer> {
-        let mut peers = self.peers.lock();
-        let peer = peers.entry(address.to_owned()).or_insert_with(|| {
-            // A runtime of its own can close the connection while channels still use it.
-            let runtime = Runtime::with_handle(self.executor.clone(), self.config.clone());
-            let peer = Arc::new(Peer {
-                address: address.to_owned(),
-                url: format!("weida://{address}{}", self.path),
-                requester: runtime.requester(self.tls.clone()),
-                runtime,
-                outage: tokio::sync::Mutex::default(),
-                is_unreachable: AtomicBool::new(false),
-                probes: Mutex::default(),
-                removed: self.stopped.child_token(),
-            });
-            self.executor.spawn(Arc::clone(&peer).watch());
-            peer
-        });
-        Arc::clone(peer)
-    }
-
-    /// Ends the channels to a gateway as soon as it is silent and has lost its shards.
-    async fn disconnect_former_members(self: Arc<Self>) {
-        let mut status = self.status.clone();
+    /// Connects to each gateway that joins, and ends the channels to it as soon as it is silent.
+    async fn follow_members(self: Arc<Self>, config: RuntimeConfig, tls: ClientTls, path: String) {
+        let (mut status, mut tasks) = (self.status.clone(), JoinSet::new());
         while status.changed().await.is_ok() {
-            let status = status.borrow_and_update();
-            let gateways = status.gateways.iter();
-            let live = gateways.filter(|gateway| gateway.state != GatewayPhase::Silent);
-            let owners = status.shards.iter().map(|shard| &shard.owner_address);
-            let addresses = live.map(|gateway| &gateway.address).chain(owners).flatten();
-            self.retain_peers(|address| addresses.clone().any(|known| known == address));
+            let mut live = status.borrow_and_update().gateways.clone();
+            live.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
+            let live = Vec::from_iter(live.into_iter().filter_map(|gateway| gateway.address));
+            self.retain_peers(|address| live.contains(address));
+            while tasks.try_join_next().is_some() {}
+            for address in live.into_iter().filter(|new| self.peer(new).is_none()) {
+                let runtime = Runtime::with_handle(Handle::current(), config.clone());
+                let peer = Arc::new(Peer {
+                    requester: runtime.requester(tls.clone()),
+                    runtime,
+                    is_unreachable: AtomicBool::new(false),
+                    targets: Mutex::default(),
+                    probe: Notify::new(),
+                    closed_at: Mutex::default(),
+                    removed: CancellationToken::new(),
+                });
+                self.peers.lock().insert(address.clone(), Arc::clone(&peer));
+                let url = format!("weida://{address}{path}");
+                tasks.spawn(Box::pin(async move {
+                    let both = async { tokio::join!(peer.connect(&address, &url), peer.probe()) };
+                    peer.removed.run_until_cancelled(both).await;
+                }));
+            }
         }
     }
 
-    fn retain_peers(&self, keep: impl Fn(&str) -> bool) {
-        let mut peers = self.peers.lock();
-        for (_, peer) in peers.extract_if(|address, _| !keep(address)) {
+    fn retain_peers(&self, keep: impl Fn(&String) -> bool) {
+        for (_, peer) in self.peers.lock().extract_if(|address, _| !keep(address)) {
             peer.removed.cancel();
         }
     }
@@ -323,13 +277,14 @@ impl Dialer {
 impl ShardDialer for Dialer {
     fn dial<'a>(&'a self, shard: usize, service: &'a str) -> BoxFuture<'a, Option<Channel>> {
         Box::pin(async move {
-            let peer = self.owner(shard)?;
-            let dial = async {
-                peer.connect().await?;
-                let channel = peer.open(format!("{shard}/{service}"));
-                timeout(DIAL_TIMEOUT, channel).await.ok()?.ok()
+            let peer = self.owner(shard).filter(|peer| peer.is_connected())?;
+            let open = async {
+                let meta = TransferMeta::default().with_topic(format!("{shard}/{service}"));
+                let (writer, reply) = peer.requester.open(meta).await.ok()?;
+                Some(Box::new(tokio::io::join(reply.recv().await.ok()?, writer)) as Channel)
             };
-            peer.removed.run_until_cancelled(dial).await?
+            let open = timeout(DIAL_TIMEOUT, open);
+            peer.removed.run_until_cancelled(open).await?.ok()?
         })
     }
 
@@ -339,98 +294,81 @@ impl ShardDialer for Dialer {
 }
 
 impl Links for Dialer {
-    fn link(&self, address: &str) -> Link {
-        let (peer, now) = (self.peer(address), Instant::now());
-        let closed_until = peer
-            .probes
-            .lock()
-            .iter()
-            .map(|probe| probe.closed_until)
-            .min();
-        match closed_until {
-            Some(until) if now < until => Link::Closed,
-            _ if peer.requester.peer_count() > 0 => Link::Up,
-            _ => Link::Down,
-        }
+    fn is_connected(&self, address: &str) -> bool {
+        self.peer(address).is_some_and(|peer| peer.is_connected())
     }
-}
 
-impl fmt::Debug for Dialer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Dialer").finish_non_exhaustive()
+    fn is_closed(&self, address: &str) -> bool {
+        let peer = self.peer(address).inspect(|peer| peer.probe.notify_one());
+        let closed_at = peer.and_then(|peer| *peer.closed_at.lock());
+        closed_at.is_some_and(|at| at.elapsed() < PROBE_TIME)
     }
 }
 
 impl Peer {
-    /// Stays connected and probes the port, until the peer is removed.
-    async fn watch(self: Arc<Self>) {
-        let connect = async {
-            loop {
-                self.connect().await;
+    fn is_connected(&self) -> bool {
+        self.requester.peer_count() > 0
+    }
+
+    /// Stays connected. Never returns.
+    async fn connect(&self, address: &str, url: &str) {
+        let mut connected_at = Instant::now();
+        loop {
+            while self.is_connected() {
                 sleep(RECONNECT_DELAY).await;
+                connected_at = Instant::now();
             }
-        };
-        let probe = async {
-            loop {
-                self.probes.lock().iter_mut().for_each(PortProbe::send);
-                sleep(PROBE_INTERVAL).await;
-            }
-        };
-        let both = Box::pin(async { tokio::join!(connect, probe) });
-        self.removed.run_until_cancelled(both).await;
-    }
-
-    /// Connects if necessary. Concurrent callers share one attempt.
-    async fn connect(&self) -> Option<()> {
-        let address = self.address.as_str();
-        let mut outage = self.outage.lock().await;
-        if self.requester.peer_count() > 0 {
-            return Some(());
-        }
-        let now = Instant::now();
-        if outage.as_ref().is_some_and(|outage| now < outage.retry_at) {
-            return None;
-        }
-        self.requester.disconnect(&self.url);
-        let attempt = Box::pin(self.requester.connect(&self.url));
-        let error = match timeout(DIAL_TIMEOUT, attempt).await {
-            Ok(Ok(())) => {
-                *outage = None;
-                let found = timeout(DIAL_TIMEOUT, lookup_host(address)).await;
-                let probes = found.into_iter().flatten().flatten().map(PortProbe::new);
-                *self.probes.lock() = probes.collect::<Result<_, _>>().unwrap_or_default();
-                if self.is_unreachable.swap(false, Ordering::Relaxed) {
-                    info!(code = "CLU022", address, "gateway is reachable again");
+            self.requester.disconnect(url);
+            let error = match timeout(DIAL_TIMEOUT, self.requester.connect(url)).await {
+                Ok(Ok(())) => {
+                    let found = timeout(DIAL_TIMEOUT, lookup_host(address)).await;
+                    *self.targets.lock() = found.into_iter().flatten().flatten().collect();
+                    if self.is_unreachable.swap(false, Ordering::Relaxed) {
+                        info!(code = "CLU022", address, "gateway is reachable again");
+                    }
+                    continue;
                 }
-                return Some(());
+                Ok(Err(error)) => error.to_string(),
+                Err(_elapsed) => "no response".to_owned(),
+            };
+            if connected_at.elapsed() >= QUIET_TIME
+                && !self.is_unreachable.swap(true, Ordering::Relaxed)
+            {
+                warn!(
+                    code = "CLU021",
+                    address,
+                    error,
+                    "cannot reach another gateway; if it is running, allow UDP to its address, or \
+                     set its `cluster.bind` and `cluster.advertise`"
+                );
             }
-            Ok(Err(error)) => error.to_string(),
-            Err(_elapsed) => "no response".to_owned(),
-        };
-        let outage = outage.get_or_insert(Outage {
-            since: now,
-            retry_at: now,
-        });
-        outage.retry_at = Instant::now() + RECONNECT_DELAY;
-        if outage.since.elapsed() >= QUIET_TIME
-            && !self.is_unreachable.swap(true, Ordering::Relaxed)
-        {
-            warn!(
-                code = "CLU021",
-                address,
-                error,
-                "cannot reach another gateway; if it is running, allow UDP to its address, or set \
-                 its `cluster.bind` and `cluster.advertise`"
-            );
+            sleep(RECONNECT_DELAY).await;
         }
-        None
     }
 
-    async fn open(&self, topic: String) -> weida::Result<Channel> {
-        let meta = TransferMeta::default().with_topic(topic);
-        let (writer, reply) = self.requester.open(meta).await?;
-        Ok(Box::new(tokio::io::join(reply.recv().await?, writer)))
+    /// Tests on request whether the gateway's port is closed. Unlike a timeout, this tells a process
+    /// that has ended from one that is busy. Never returns.
+    async fn probe(&self) {
+        loop {
+            self.probe.notified().await;
+            let targets = self.targets.lock().clone();
+            let refusals = try_join_all(targets.into_iter().map(wait_for_refusal));
+            if matches!(timeout(PROBE_TIME, refusals).await, Ok(Ok(all)) if !all.is_empty()) {
+                *self.closed_at.lock() = Some(Instant::now());
+            }
+        }
     }
+}
+
+/// Sends single bytes, which QUIC ignores, until ICMP reports a closed port (RFC 1122 §4.1.3.1).
+async fn wait_for_refusal(target: SocketAddr) -> io::Result<()> {
+    let socket = UdpSocket::bind((unspecified(target.ip()), 0)).await?;
+    socket.connect(target).await?;
+    let is_refusal = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    while !socket.send(&[0]).await.is_err_and(is_refusal) {
+        sleep(PROBE_INTERVAL).await;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What a gateway tells the others in its announcements: its configuration, and failed logins.
+//! The operator state that a gateway shares in its announcements: the digests of its configuration,
+//! failed logins, and bans.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,14 +9,20 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval};
 use weida_bridge::access::auth::SharedFailures;
-use weida_cluster::{ClusterStatus, GatewayStatus};
+use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
+use weida_bridge::store::key_hash;
+use weida_cluster::ClusterStatus;
 
 use crate::config::settings::Settings;
-use crate::monitor::GatewayState;
+use crate::monitor::{BanRecord, GatewayState};
 
 const INTERVAL: Duration = Duration::from_millis(250);
+
+/// The number of bans that a gateway announces at once from each of two places in its list: the
+/// newest ones, and a position that advances with each [`INTERVAL`].
+const BAN_PAGE: usize = 32;
 
 /// The tables that decide what happens to clients and messages.
 const COMPARED_TABLES: [&str; 6] = ["acl", "broker", "credential", "listener", "route", "tenant"];
@@ -26,10 +33,14 @@ struct Notes {
     /// The hash of each of the [`COMPARED_TABLES`].
     configuration: BTreeMap<String, String>,
     failures: Vec<SharedFailures>,
+    /// The hash of all records of bans.
+    bans_hash: [u8; 16],
+    /// Some of these records, while another gateway has a different hash.
+    bans: Vec<BanRecord>,
 }
 
 impl Notes {
-    fn of(gateway: &GatewayStatus) -> Self {
+    fn of(gateway: &GatewayView) -> Self {
         Self::deserialize(&gateway.notes).unwrap_or_default()
     }
 }
@@ -45,16 +56,13 @@ fn hash_tables(settings: &Settings, broker: &str) -> BTreeMap<String, String> {
 }
 
 /// Describes how the configuration of `gateway` differs from that of the one that reports.
-pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayStatus) -> Option<String> {
+pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayView) -> Option<String> {
     let own = status.gateways.iter().find(|gateway| gateway.is_self)?;
-    let (ours, mut theirs) = (
-        Notes::of(own).configuration,
-        Notes::of(gateway).configuration,
-    );
+    let [ours, mut theirs] = [own, gateway].map(|gateway| Notes::of(gateway).configuration);
     theirs.retain(|table, hash| ours.get(table).is_some_and(|own| own != hash));
     let tables = Vec::from_iter(theirs.keys().map(|table| format!("[[{table}]]"))).join(", ");
+    let own = &own.name;
     (!tables.is_empty()).then(|| {
-        let own = &own.name;
         format!(
             "its configuration differs from that of {own} in {tables}; make them equal, and reload"
         )
@@ -62,24 +70,63 @@ pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayStatus) -> Opt
 }
 
 /// Keeps this gateway's `notes` up to date, and applies those of the others.
-pub(super) async fn exchange(
+pub(crate) async fn exchange(
     state: Arc<GatewayState>,
     broker: String,
-    status: watch::Receiver<ClusterStatus>,
+    mut status: watch::Receiver<ClusterStatus>,
     notes: watch::Sender<Value>,
 ) -> Infallible {
-    let (mut own, mut hashed) = (Notes::default(), Arc::default());
+    let (mut own, mut hashed, mut offset) = (Notes::default(), Arc::default(), 0);
+    let (bans, mut ticks) = (state.bans(), interval(INTERVAL));
+    let mut records = bans.records.subscribe();
+    records.mark_changed();
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let is_tick = tokio::select! {
+            biased;
+            Ok(()) = records.changed() => {
+                let row = serde_json::to_vec(&*records.borrow()).expect("the keys are strings");
+                own.bans_hash = key_hash(&[&row]);
+                false
+            }
+            _ = ticks.tick() => true,
+            Ok(()) = status.changed() => false,
+        };
+        let mut others = status.borrow().gateways.clone();
+        others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
+        let others = Vec::from_iter(others.iter().map(Notes::of));
+        // A flood of logins must not cause more announcements than there are ticks.
+        if is_tick {
+            let failures = others.iter().flat_map(|other| other.failures.clone());
+            own.failures = bans.security().exchange_failures(failures);
+            offset = (offset + BAN_PAGE) % records.borrow().len().next_multiple_of(BAN_PAGE).max(1);
+        }
         let loaded = state.reloads().loaded();
         if !Arc::ptr_eq(&loaded, &hashed) {
             own.configuration = hash_tables(&loaded.settings, &broker);
             hashed = loaded;
         }
-        let gateways = status.borrow().gateways.clone();
-        let others = gateways.iter().filter(|gateway| !gateway.is_self);
-        let others = others.flat_map(|gateway| Notes::of(gateway).failures);
-        own.failures = state.bans().security().exchange_failures(others);
+        let incoming = Vec::from_iter(others.iter().flat_map(|other| other.bans.clone()));
+        if !incoming.is_empty() && bans.merge(incoming) {
+            // After a failure, the other gateways still have the bans.
+            drop(bans.save().await);
+        }
+        let latest = records.borrow();
+        if latest.has_changed() {
+            continue;
+        }
+        let is_shared = others.iter().all(|other| other.bans_hash == own.bans_hash);
+        let newest = latest
+            .first()
+            .filter(|_| is_shared)
+            .map_or(0, |record| record.version);
+        (bans.shared_version).send_replace((!others.is_empty()).then_some(newest));
+        let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();
+        own.bans = Vec::from_iter(
+            page(0)
+                .chain(page(offset.max(BAN_PAGE)))
+                .filter(|_| !is_shared),
+        );
         notes.send_replace(serde_json::to_value(&own).expect("the keys are strings"));
-        sleep(INTERVAL).await;
     }
 }

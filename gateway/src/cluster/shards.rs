@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::{Instrument as _, Span, error_span, info, warn};
 use weida_bridge::BoxFuture;
 use weida_bridge::adapter::Process;
@@ -25,7 +26,8 @@ use weida_bridge::cluster::{ClusterContext, PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_cluster::OwnedShard;
 
 use super::forward::ShardForwarder;
-use super::{ban_sync, labels};
+use super::{admin, labels};
+use crate::admin::AccessControl;
 use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
 use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
 use crate::process::shards::{Placer, RunningShard, ShardEvent, Shards};
@@ -36,13 +38,20 @@ use crate::storage;
 use crate::topology::Topology;
 use crate::topology::drain::DrainReport;
 
+/// The parts of the process that a shard needs to start.
+#[derive(Debug)]
+pub(super) struct ShardContext {
+    pub(super) resources: Arc<Resources>,
+    /// `None` unless the cluster has several shards.
+    pub(super) network: Option<Arc<ShardNetwork>>,
+    pub(super) access: Arc<AccessControl>,
+    pub(super) sockets: Sockets,
+}
+
 /// The shards of this gateway.
 #[derive(Debug)]
 pub(super) struct OwnedShards {
-    resources: Arc<Resources>,
-    /// `None` unless the cluster has several shards.
-    network: Option<Arc<ShardNetwork>>,
-    sockets: Sockets,
+    context: Arc<ShardContext>,
     starting: JoinSet<Result<LocalShard, RunError>>,
     running: BTreeMap<usize, LocalShard>,
     draining: JoinSet<DrainReport>,
@@ -56,24 +65,21 @@ pub(super) struct OwnedShards {
 #[derive(Debug)]
 struct LocalShard {
     running: RunningShard,
+    _admin: Option<AbortOnDropHandle<io::Result<()>>>,
     /// Last, so that the log is released after the topology has been dropped.
     ownership: OwnedShard,
 }
 
 impl OwnedShards {
     pub(super) fn new(
-        resources: Arc<Resources>,
-        network: Option<Arc<ShardNetwork>>,
-        sockets: Sockets,
+        context: ShardContext,
         owned: mpsc::Receiver<OwnedShard>,
         leave: CancellationToken,
     ) -> Self {
         let other_drains = TaskTracker::new();
         other_drains.close();
         Self {
-            resources,
-            network,
-            sockets,
+            context: Arc::new(context),
             starting: JoinSet::new(),
             running: BTreeMap::new(),
             draining: JoinSet::new(),
@@ -81,30 +87,6 @@ impl OwnedShards {
             owned,
             leave,
         }
-    }
-
-    /// Starts the front end, if the cluster has several shards.
-    pub(super) async fn start_front(
-        &self,
-        config: &Arc<Config>,
-    ) -> Result<Option<Topology>, RunError> {
-        let (Some(network), resources) = (self.network.clone(), &self.resources) else {
-            return Ok(None);
-        };
-        let names = self.sockets.0.keys().cloned();
-        warn_unused_sockets(names.filter(|name| config.instance(name).is_none()));
-        let parts = TopologyParts {
-            config: config.placed(Placement::Front),
-            state: Arc::clone(&resources.state),
-            gateway_id: resources.gateway_id,
-            storage: None,
-            process: shard_process(Some(network), None),
-            sockets: self.sockets.try_clone().map_err(fatal)?,
-            tolerates_failures: false,
-        };
-        let topology = resources.start_topology(parts).await?;
-        resources.state.configure(config);
-        Ok(Some(topology))
     }
 
     async fn next_event(&mut self, config: &Arc<Config>, is_reloading: bool) -> ShardEvent {
@@ -130,24 +112,14 @@ impl OwnedShards {
                     return ShardEvent::Panicked(panic);
                 }
             }
-            Some(owned) = self.owned.recv(), if !is_reloading => self.start(config, owned),
+            Some(owned) = self.owned.recv(), if !is_reloading => {
+                let (context, config) = (Arc::clone(&self.context), Arc::clone(config));
+                let span = self.span(owned.index);
+                let start = async move { context.start(&config, owned).await };
+                self.starting.spawn(Box::pin(start).instrument(span));
+            }
         }
         ShardEvent::Progress
-    }
-
-    fn start(&mut self, config: &Arc<Config>, owned: OwnedShard) {
-        // The service manager keeps its sockets bound, so a shard that returns needs them again.
-        let sockets = match owned.index {
-            PRIMARY_SHARD => self.sockets.try_clone(),
-            _ => Ok(Sockets::default()),
-        };
-        let (resources, network) = (Arc::clone(&self.resources), self.network.clone());
-        let (config, span) = (Arc::clone(config), self.span(owned.index));
-        let start = async move {
-            let sockets = sockets.map_err(fatal)?;
-            LocalShard::start(&resources, &config, network, sockets, owned).await
-        };
-        self.starting.spawn(Box::pin(start).instrument(span));
     }
 
     /// Drains a shard within `timeout`, and releases it. The drain begins when the coordinator asks
@@ -156,14 +128,12 @@ impl OwnedShards {
         let Some(shard) = self.running.remove(&index) else {
             return;
         };
-        let (process, abort) = (
-            Arc::clone(&self.resources.state),
-            self.resources.abort.clone(),
-        );
-        let has_several = self.network.is_some();
+        let resources = Arc::clone(&self.context.resources);
+        let has_several = self.context.network.is_some();
         let others = self.other_drains.clone();
         let token = (index != PRIMARY_SHARD).then(|| others.token());
         let drain = async move {
+            let abort = &resources.abort;
             let asked = timeout_at(latest, shard.ownership.hand_over.cancelled());
             abort.run_until_cancelled(asked).await;
             if token.is_none() {
@@ -174,8 +144,8 @@ impl OwnedShards {
                 timeout = timeout.saturating_sub(start.elapsed());
             }
             let shutdown = shard.running.topology.into_shutdown();
-            let report = shutdown.run(timeout, &abort).await;
-            process.remove_shard(index);
+            let report = shutdown.run(timeout, abort).await;
+            resources.state.remove_shard(index);
             drop(shard.ownership);
             drop(token);
             let (lost, tasks_aborted, took) = (report.lost, report.tasks_aborted, report.took);
@@ -196,7 +166,7 @@ impl OwnedShards {
     }
 
     fn span(&self, index: usize) -> Span {
-        match self.network {
+        match self.context.network {
             Some(_) => error_span!("shard", shard = index),
             None => Span::none(),
         }
@@ -215,7 +185,7 @@ impl OwnedShards {
             }
         }
         let mut timeout = deadline.saturating_duration_since(Instant::now());
-        if self.network.is_some() && !is_explicit {
+        if self.context.network.is_some() && !is_explicit {
             timeout = timeout.min(HANDOVER_TIMEOUT);
         }
         // Shard 0 is last, because it waits only for the drains that have been spawned.
@@ -297,14 +267,37 @@ async fn interruption(
     }
 }
 
-impl LocalShard {
-    async fn start(
-        resources: &Resources,
+impl ShardContext {
+    /// Starts the front end, if the cluster has several shards.
+    pub(super) async fn start_front(
+        &self,
         config: &Arc<Config>,
-        network: Option<Arc<ShardNetwork>>,
-        sockets: Sockets,
+    ) -> Result<Option<Topology>, RunError> {
+        let (Some(network), resources) = (self.network.clone(), &self.resources) else {
+            return Ok(None);
+        };
+        let names = self.sockets.0.keys().cloned();
+        warn_unused_sockets(names.filter(|name| config.instance(name).is_none()));
+        let parts = TopologyParts {
+            config: config.placed(Placement::Front),
+            state: Arc::clone(&resources.state),
+            gateway_id: resources.gateway_id,
+            storage: None,
+            process: shard_process(Some(network), None),
+            sockets: self.sockets.try_clone().map_err(fatal)?,
+            tolerates_failures: false,
+        };
+        let topology = resources.start_topology(parts).await?;
+        resources.state.configure(config);
+        Ok(Some(topology))
+    }
+
+    async fn start(
+        &self,
+        config: &Arc<Config>,
         ownership: OwnedShard,
-    ) -> Result<Self, RunError> {
+    ) -> Result<LocalShard, RunError> {
+        let (resources, network) = (&self.resources, self.network.as_ref());
         let (process, index, store) = (&resources.state, ownership.index, &ownership.store);
         let cluster = config.cluster.as_ref().expect("a shard has a cluster");
         let is_alone = network.is_none();
@@ -312,17 +305,14 @@ impl LocalShard {
             true => resources.gateway_id,
             false => labels::derive_id(&cluster.name, process.fingerprint()),
         };
-        let gateway_id = labels::check(&**store, initial_id, cluster.shards.get()).await?;
+        let gateway_id = labels::check(&**store, Some(initial_id), cluster.shards.get()).await?;
+        let gateway_id = gateway_id.unwrap_or(initial_id);
         if is_alone && gateway_id != initial_id {
             // The gateway needs this ID if it leaves the cluster with its copy.
             let saved = identity::save_gateway_id(&config.gateway.data_dir, gateway_id);
             saved.map_err(storage_failure)?;
         }
         let storage = storage::load(config, Arc::clone(store), resources.failed.clone()).await;
-        if index != PRIMARY_SHARD {
-            let (lease, hand_over) = (cluster.lease.get(), &ownership.hand_over);
-            process.wait_for_bans(&**store, lease, hand_over).await;
-        }
         let state = process.new_shard(index);
         let added = process.add_shard(Arc::clone(&state), Arc::clone(store));
         added.await.map_err(storage_failure)?;
@@ -333,17 +323,17 @@ impl LocalShard {
             state: Arc::clone(&state),
             gateway_id,
             storage: Some(storage.map_err(storage_failure)?),
-            process: shard_process(network, Some(Shard { index, epoch })),
-            sockets,
+            process: shard_process(network.cloned(), Some(Shard { index, epoch })),
+            // The service manager keeps its sockets bound, so a shard that returns needs them again.
+            sockets: match index {
+                PRIMARY_SHARD => self.sockets.try_clone().map_err(fatal)?,
+                _ => Sockets::default(),
+            },
             tolerates_failures: !is_startup,
         };
-        let mut topology = resources.start_topology(parts).await?;
-        if index != PRIMARY_SHARD {
-            let bans = ban_sync::store(process.bans().watch_row(), Arc::clone(store));
-            topology.spawn_until_drain(|stop| async move {
-                stop.run_until_cancelled(bans).await;
-            });
-        }
+        let topology = resources.start_topology(parts).await?;
+        let (shard, access) = (Arc::clone(&state), Arc::clone(&self.access));
+        let admin = network.map(|network| admin::serve(index, network, shard, access));
         if is_alone {
             warn_unused_sockets(topology.unused_sockets());
         }
@@ -354,7 +344,11 @@ impl LocalShard {
             counters: CounterWatch::default(),
             started_at: is_startup.then(Instant::now),
         };
-        Ok(Self { running, ownership })
+        Ok(LocalShard {
+            running,
+            _admin: admin,
+            ownership,
+        })
     }
 }
 

@@ -169,15 +169,6 @@ impl ClusterConfig {
 pub(super) fn read(
     root: &Section,
     data_dir: &Path,
-    mut store: StoreSettings,
-    out: &mut Diagnostics,
-) -> (Option<ClusterConfig>, StoreSettings) {
-    (read_table(root, data_dir, &mut store, out), store)
-}
-
-fn read_table(
-    root: &Section,
-    data_dir: &Path,
     store: &mut StoreSettings,
     out: &mut Diagnostics,
 ) -> Option<ClusterConfig> {

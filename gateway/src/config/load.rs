@@ -163,7 +163,9 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     let store = process::store(&root, &gateway.data_dir, out);
     let drain_timeout = gateway.component_drain_timeout();
     #[cfg(feature = "cluster")]
-    let (cluster, store) = cluster_table::read(&root, &gateway.data_dir, store, out);
+    let mut store = store;
+    #[cfg(feature = "cluster")]
+    let cluster = cluster_table::read(&root, &gateway.data_dir, &mut store, out);
     #[cfg(feature = "cluster")]
     let (cluster_lease, has_several_shards, drain_timeout) = match &cluster {
         Some(cluster) => (

@@ -1,14 +1,19 @@
 //! The operators' bans, which are one row of the store.
 //!
-//! With several shards, the row is in shard 0, and the other gateways have a copy of it.
+//! Each ban has a version, and a removed ban stays for a while as one that has ended. Lists can
+//! therefore be merged in any order. In a cluster, the gateways exchange their records, and every
+//! shard stores all of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tracing::warn;
 use utoipa::ToSchema;
 use weida_bridge::access::auth::{Ban, ClientSelector, Security};
@@ -18,11 +23,17 @@ use weida_bridge::{Store, StoreError};
 /// The most bans. Each login is compared with all of them.
 const MAX_BANS: usize = 10_000;
 
-/// The key of the row, whose value is a JSON list of [`BanInfo`].
+/// The most bans that are remembered after their end.
+const MAX_ENDED: usize = 1000;
+
+/// How long a change waits until the other gateways of a cluster have it.
+const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The key of the row, whose value is a JSON list of [`BanRecord`].
 pub(crate) const BANS_KEY: Bytes = Bytes::from_static(b"!bans");
 
 /// A ban.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub struct BanInfo {
     /// The banned clients, such as `user:ann`, `address:192.0.2.0/24` or `client-id:press-7`.
     pub clients: String,
@@ -32,14 +43,38 @@ pub struct BanInfo {
     pub reason: Option<String>,
 }
 
+/// A ban, or the end of one. A later record of the same clients compares as greater.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct BanRecord {
+    /// The time of the change in milliseconds since the Unix epoch, or a higher number.
+    #[serde(default)]
+    pub(crate) version: u64,
+    #[serde(flatten)]
+    info: BanInfo,
+}
+
+impl BanRecord {
+    fn is_active(&self) -> bool {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        self.info.until.is_none_or(|until| now < until)
+    }
+
+    fn to_ban(&self) -> Option<Ban> {
+        let until = self.info.until.map(Duration::from_secs);
+        Some(Ban {
+            clients: self.info.clients.parse().ok()?,
+            until: until.and_then(|until| UNIX_EPOCH.checked_add(until)),
+        })
+    }
+}
+
 /// Returns a row with the bans of a store and of the backup that replaces it, and the clients that
 /// only the backup bans. A damaged row counts as empty.
 pub(crate) fn merge_ban_rows(current: &[u8], backup: &[u8]) -> (Vec<u8>, Vec<String>) {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let parse = |row| {
-        let bans = serde_json::from_slice::<Vec<BanInfo>>(row).unwrap_or_default();
-        let active = (bans.into_iter()).filter(|ban| ban.until.is_none_or(|until| now < until));
-        BTreeMap::from_iter(active.map(|ban| (ban.clients.clone(), ban)))
+        let records = serde_json::from_slice::<Vec<BanRecord>>(row).unwrap_or_default();
+        let active = records.into_iter().filter(BanRecord::is_active);
+        BTreeMap::from_iter(active.map(|record| (record.info.clients.clone(), record)))
     };
     let (current, mut restored) = (parse(current), parse(backup));
     restored.retain(|clients, _| !current.contains_key(clients));
@@ -54,9 +89,6 @@ pub enum BanError {
     /// The change is active, but not saved.
     #[error("the change is active, but only until a restart: {0}")]
     NotSaved(#[from] StoreError),
-    /// Another gateway has the store now.
-    #[error("shard 0, which stores the bans, has moved to another gateway; try again")]
-    Moved,
     /// The list is full.
     #[error("there are already {MAX_BANS} bans; remove some, or ban a whole network or prefix")]
     Full,
@@ -66,26 +98,14 @@ pub enum BanError {
 #[derive(Debug, Default)]
 pub struct BanList {
     security: Arc<Security>,
-    state: Mutex<State>,
-    location: parking_lot::Mutex<Location>,
-    /// The row, once it is known.
-    row: watch::Sender<Option<Bytes>>,
-}
-
-/// The place where the bans are saved.
-#[derive(Clone, Debug, Default)]
-enum Location {
-    #[default]
-    Nowhere,
-    Store(Arc<dyn Store>),
-    /// The store has moved to another gateway.
-    #[cfg(feature = "cluster")]
-    Moved,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    by_clients: BTreeMap<String, (Ban, BanInfo)>,
+    /// One record for each set of clients, with the newest first.
+    pub(crate) records: watch::Sender<Vec<BanRecord>>,
+    /// The newest version that all other gateways have. `None` if there are no others.
+    pub(crate) shared_version: watch::Sender<Option<u64>>,
+    /// The stores in which the records are saved, by shard.
+    stores: Mutex<BTreeMap<usize, Arc<dyn Store>>>,
+    /// Keeps an older row from being written after a newer one.
+    saving: tokio::sync::Mutex<()>,
 }
 
 impl BanList {
@@ -95,69 +115,77 @@ impl BanList {
         &self.security
     }
 
-    /// Activates the bans in `store`, and saves future changes there.
+    /// Activates the bans in the store of `shard`, which is 0 without a cluster, and saves all bans
+    /// there from now on.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub async fn open(&self, store: Arc<dyn Store>) -> Result<(), StoreError> {
-        let mut state = self.state.lock().await;
-        let row = store.get(BANS_KEY).await?;
-        *self.location.lock() = Location::Store(store);
-        self.load(&mut state, row.unwrap_or_else(|| "[]".into()));
-        Ok(())
-    }
-}
-
-/// The copies on the gateways that do not own shard 0.
-#[cfg(feature = "cluster")]
-impl BanList {
-    /// Releases the store. The bans stay active.
-    pub(crate) fn close(&self) {
-        *self.location.lock() = Location::Moved;
-    }
-
-    /// Activates the row of the gateway that has the store, unless that is this gateway. A row that
-    /// may be outdated (not `is_current`) applies only if there is no other yet.
-    pub(crate) async fn set_copy(&self, row: Bytes, is_current: bool) {
-        let mut state = self.state.lock().await;
-        let has_store = matches!(*self.location.lock(), Location::Store(_));
-        let is_newer = (self.row.borrow().as_ref()).is_none_or(|known| is_current && *known != row);
-        if !has_store && is_newer {
-            self.load(&mut state, row);
-        }
-    }
-
-    /// Returns a receiver of the row, for [`set_copy`](Self::set_copy) on other gateways.
-    pub(crate) fn watch_row(&self) -> watch::Receiver<Option<Bytes>> {
-        self.row.subscribe()
-    }
-
-    /// Waits until the bans have been read from the store, or copied.
-    pub(crate) async fn loaded(&self) {
-        // This cannot fail, because `self` has the sender.
-        drop(self.watch_row().wait_for(Option::is_some).await);
-    }
-}
-
-impl BanList {
-    fn load(&self, state: &mut State, row: Bytes) {
-        state.by_clients.clear();
-        let saved = serde_json::from_slice::<Vec<BanInfo>>(&row);
-        let saved = saved.inspect_err(|error| {
+    pub async fn open(&self, shard: usize, store: Arc<dyn Store>) -> Result<(), StoreError> {
+        let row = store.get(BANS_KEY).await?.unwrap_or_else(|| "[]".into());
+        let saved = serde_json::from_slice::<Vec<BanRecord>>(&row).inspect_err(|error| {
             warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
         });
-        for info in saved.unwrap_or_default() {
-            if let Ok(clients) = info.clients.parse() {
-                state.insert(clients, info.until, info.reason);
-            }
+        let saved = saved.unwrap_or_default();
+        self.stores.lock().insert(shard, store);
+        let has_others = self.stores.lock().len() > 1;
+        if self.merge(saved.clone()) && has_others || *self.records.borrow() != saved {
+            // After a failure, the next change saves them.
+            drop(self.save().await);
         }
-        self.security.set_bans(state.bans());
-        self.row.send_replace(Some(row));
+        Ok(())
+    }
+
+    /// Releases the store of a shard. The bans stay active.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn close(&self, shard: usize) {
+        self.stores.lock().remove(&shard);
+    }
+
+    /// Activates those of `incoming` that are newer than the known ones, and returns whether the
+    /// list has changed.
+    pub(crate) fn merge(&self, mut incoming: Vec<BanRecord>) -> bool {
+        self.records.send_if_modified(|records| {
+            incoming.extend_from_slice(records);
+            incoming.sort_by(|left, right| right.cmp(left));
+            let (mut seen, mut ended) = (HashSet::new(), 0);
+            incoming.retain(|record| seen.insert(record.info.clients.clone()));
+            incoming.retain(|record| {
+                ended += usize::from(!record.is_active());
+                record.is_active() || ended <= MAX_ENDED
+            });
+            let is_changed = *records != incoming;
+            if is_changed {
+                *records = incoming;
+                let active = records.iter().filter(|record| record.is_active());
+                self.security.set_bans(active.filter_map(BanRecord::to_ban));
+            }
+            is_changed
+        })
+    }
+
+    /// Writes the records to all stores. Fails if none of them has accepted the row.
+    pub(crate) async fn save(&self) -> Result<(), StoreError> {
+        let _saving = self.saving.lock().await;
+        let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
+        // An operator must be able to ban the client that has filled the store.
+        let batch = Batch::new().put(BANS_KEY, row).with_reserve();
+        let mut writes = Vec::new();
+        for store in self.stores.lock().values().cloned() {
+            let batch = batch.clone();
+            writes.push(async move { store.batch(batch).await?.await });
+        }
+        let results = join_all(writes).await.into_iter();
+        results.reduce(Result::or).unwrap_or(Ok(()))
     }
 
     /// Returns the bans that have not ended, ordered by their clients.
-    pub async fn list(&self) -> Vec<BanInfo> {
-        self.state.lock().await.list()
+    #[must_use]
+    pub fn list(&self) -> Vec<BanInfo> {
+        let records = self.records.borrow();
+        let active = records.iter().filter(|record| record.is_active());
+        let mut bans = Vec::from_iter(active.map(|record| record.info.clone()));
+        bans.sort_unstable();
+        bans
     }
 
     /// Bans and disconnects some clients. This replaces an earlier ban of the same clients.
@@ -170,16 +198,22 @@ impl BanList {
         duration: Option<Duration>,
         reason: Option<String>,
     ) -> Result<BanInfo, BanError> {
-        let mut state = self.state.lock().await;
-        self.store()?;
-        if state.list().len() >= MAX_BANS && !state.by_clients.contains_key(&clients.to_string()) {
+        let (clients, now) = (
+            clients.to_string(),
+            UNIX_EPOCH.elapsed().unwrap_or_default(),
+        );
+        let others = self.list().into_iter().filter(|ban| ban.clients != clients);
+        if others.count() >= MAX_BANS {
             return Err(BanError::Full);
         }
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         // Rounds up, so that the ban lasts at least as long as requested.
         let until = duration.map(|time| now.saturating_add(time).as_secs().saturating_add(1));
-        let info = state.insert(clients, until, reason);
-        self.apply(&mut state).await.map(|()| info)
+        let info = BanInfo {
+            clients,
+            until,
+            reason,
+        };
+        self.change(info.clone()).await.map(|()| info)
     }
 
     /// Removes and returns the ban of exactly these clients.
@@ -187,67 +221,30 @@ impl BanList {
     /// # Errors
     /// Fails if the list cannot be saved.
     pub async fn remove(&self, clients: &ClientSelector) -> Result<Option<BanInfo>, BanError> {
-        let mut state = self.state.lock().await;
-        self.store()?;
-        match state.by_clients.remove(&clients.to_string()) {
-            Some((_, info)) => self.apply(&mut state).await.map(|()| Some(info)),
-            None => Ok(None),
-        }
-    }
-
-    /// Returns the store of the list, if any. Fails if another gateway has it.
-    fn store(&self) -> Result<Option<Arc<dyn Store>>, BanError> {
-        match self.location.lock().clone() {
-            Location::Nowhere => Ok(None),
-            Location::Store(store) => Ok(Some(store)),
-            #[cfg(feature = "cluster")]
-            Location::Moved => Err(BanError::Moved),
-        }
-    }
-
-    async fn apply(&self, state: &mut State) -> Result<(), BanError> {
-        self.security.set_bans(state.bans());
-        let row = serde_json::to_vec(&state.list()).expect("the list has no maps");
-        let row = Bytes::from(row);
-        self.row.send_replace(Some(row.clone()));
-        if let Some(store) = self.store()? {
-            // An operator must be able to ban the client that has filled the store.
-            let batch = Batch::new().put(BANS_KEY, row).with_reserve();
-            store.batch(batch).await?.await?;
-        }
-        Ok(())
-    }
-}
-
-impl State {
-    fn insert(
-        &mut self,
-        clients: ClientSelector,
-        until: Option<u64>,
-        reason: Option<String>,
-    ) -> BanInfo {
-        let info = BanInfo {
-            clients: clients.to_string(),
-            until,
-            reason,
+        let clients = clients.to_string();
+        let Some(ban) = self.list().into_iter().find(|ban| ban.clients == clients) else {
+            return Ok(None);
         };
-        let until = until.and_then(|until| UNIX_EPOCH.checked_add(Duration::from_secs(until)));
-        let entry = (Ban { clients, until }, info.clone());
-        self.by_clients.insert(info.clients.clone(), entry);
-        info
+        let ended = BanInfo {
+            clients,
+            until: Some(0),
+            reason: None,
+        };
+        self.change(ended).await.map(|()| Some(ban))
     }
 
-    fn bans(&self) -> impl Iterator<Item = Ban> {
-        self.by_clients.values().map(|(ban, _)| ban.clone())
-    }
-
-    /// Removes the bans that have ended, and returns the others.
-    fn list(&mut self) -> Vec<BanInfo> {
-        let now = SystemTime::now();
-        self.by_clients
-            .retain(|_, (ban, _)| ban.until.is_none_or(|until| now < until));
-        let entries = self.by_clients.values();
-        entries.map(|(_, info)| info.clone()).collect()
+    async fn change(&self, info: BanInfo) -> Result<(), BanError> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let next =
+            (self.records.borrow().first()).map_or(0, |newest| newest.version.saturating_add(1));
+        let version = next.max(u64::try_from(now).unwrap_or(0));
+        self.merge(vec![BanRecord { version, info }]);
+        self.save().await?;
+        // A gateway that does not respond gets the change later.
+        let mut shared = self.shared_version.subscribe();
+        let is_shared = shared.wait_for(|shared| shared.is_none_or(|shared| shared >= version));
+        drop(timeout(SHARE_TIMEOUT, is_shared).await);
+        Ok(())
     }
 }
 
@@ -259,11 +256,37 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn older_list_neither_removes_a_ban_nor_brings_one_back() {
+        let [older, newer] = [(); 2].map(|()| Arc::new(MemoryStore::new(u64::MAX, u64::MAX)));
+        let bans = BanList::default();
+        bans.open(0, older.clone()).await.unwrap();
+        bans.open(1, newer.clone()).await.unwrap();
+        let [ann, bob] =
+            ["user:ann", "user:bob"].map(|text| text.parse::<ClientSelector>().unwrap());
+        bans.add(ann.clone(), None, None).await.unwrap();
+        bans.stores.lock().remove(&0);
+        bans.remove(&ann).await.unwrap();
+        let expected = [bans.add(bob, None, None).await.unwrap()];
+        let stale = older.get(BANS_KEY).await.unwrap().unwrap();
+        for stores in [[&older, &newer], [&newer, &older]] {
+            let put = older.put(BANS_KEY, stale.clone());
+            put.await.unwrap().await.unwrap();
+            let bans = BanList::default();
+            for (shard, store) in stores.into_iter().enumerate() {
+                bans.open(shard, store.clone()).await.unwrap();
+            }
+            assert_eq!(bans.list(), expected);
+            let rows = tokio::try_join!(older.get(BANS_KEY), newer.get(BANS_KEY)).unwrap();
+            assert_eq!(rows.0, rows.1);
+        }
+    }
+
+    #[tokio::test]
     async fn bans_survive_a_restart_until_they_end() {
         let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
         let open = async || {
             let bans = BanList::default();
-            bans.open(store.clone()).await.unwrap();
+            bans.open(0, store.clone()).await.unwrap();
             bans
         };
         let is_banned = |bans: &BanList, user| {
@@ -287,7 +310,7 @@ mod tests {
                 .unwrap()
                 .await
                 .unwrap();
-            assert_eq!(open().await.list().await, []);
+            assert_eq!(open().await.list(), []);
         }
     }
 }

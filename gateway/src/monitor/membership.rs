@@ -1,12 +1,12 @@
 //! The gateway's place in its cluster, as the admin API shows it.
 
-use std::any::Any;
 use std::fmt;
 
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::BoxFuture;
+use weida_bridge::adapter::members::{GatewayView, ShardView};
 use weida_bridge::metrics::DescriptorEncoder;
 
 use super::{Alarm, GatewayState};
@@ -34,46 +34,8 @@ pub struct ClusterView {
     pub shards: Vec<ShardView>,
 }
 
-/// A gateway of the cluster.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct GatewayView {
-    /// The gateway's host name and admin address.
-    pub name: String,
-    /// The address at which other gateways reach it.
-    pub address: Option<String>,
-    /// `joining`, `running`, `leaving` or `silent`.
-    pub state: &'static str,
-    /// Whether this is the gateway that responds.
-    pub is_self: bool,
-    /// The shards that it owns.
-    pub shards: Vec<usize>,
-    /// Why it gets no shards, or how its configuration differs from that of the gateway that
-    /// responds.
-    pub problem: Option<String>,
-}
-
-/// A shard of the cluster.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
-pub struct ShardView {
-    /// The number of the shard, from 0.
-    pub index: usize,
-    /// The gateway that runs the shard.
-    pub owner: Option<String>,
-    /// The gateway that keeps a copy in order to take over.
-    pub standby: Option<String>,
-    /// Whether the gateway that responds is the owner.
-    pub is_local: bool,
-    /// The number of the last record in the shard's log.
-    pub position: u64,
-    /// The number of log records that the standby has not read yet.
-    pub lag: u64,
-    /// Why the owner or the standby cannot use the shard's log at the moment, that the log has
-    /// lost records, or that this gateway cannot reach the owner.
-    pub problem: Option<String>,
-}
-
 /// The state of a gateway that has been added to a cluster.
-pub(crate) trait Membership: Any + Send + Sync {
+pub(crate) trait Membership: Send + Sync {
     fn view(&self) -> ClusterView;
 
     fn shard_count(&self) -> usize;

@@ -43,14 +43,16 @@ use crate::telemetry::traces::Tracer;
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
 pub use self::alarms::{Alarm, RaisedAlarm};
+#[cfg(feature = "cluster")]
+pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
 pub use self::bans::{BanError, BanInfo, BanList};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
 pub use self::history::{DroppedMessages, HistoryRange, TrafficSeries};
+pub use self::membership::ClusterView;
 pub(crate) use self::membership::Membership;
-pub use self::membership::{ClusterView, GatewayView, ShardView};
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;

@@ -261,7 +261,7 @@ pub(crate) async fn run_standalone(
     let resources = Arc::clone(&startup.resources);
     if let Some(store) = storage.durable.clone() {
         let bans = resources.state.bans();
-        bans.open(store).await.map_err(storage_failure)?;
+        bans.open(0, store).await.map_err(storage_failure)?;
     }
     let parts = TopologyParts {
         config,

@@ -9,12 +9,13 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use weida_bridge::MemoryStore;
+use weida_bridge::adapter::members::GatewayPhase;
+use weida_bridge::store::Batch;
 
 use super::gateway::Gateway;
-use super::{LEASE, MAX_GATEWAYS, MEMBERS, Site, World, key, member, value};
-use crate::{GatewayPhase, Link, Member, set_shard_count};
+use super::{LEASE, Link, MAX_GATEWAYS, MEMBERS, Site, World, empty_store};
+use crate::{Checkpoints, Restore, erase};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -89,7 +90,7 @@ impl Cluster {
             shards.len() == self.shards
                 && shards.iter().zip(&owners).all(|(shard, owner)| {
                     owner.is_some_and(|owner| {
-                        shard.owner_address == Some(format!("address {owner}"))
+                        shard.owner == Some(owner.to_string())
                             && shard.is_local == (owner == *index)
                     })
                 })
@@ -140,18 +141,32 @@ impl Cluster {
             gateways.map(|(index, gateway)| (*index, gateway.status.borrow().checkpoints[shard]));
         let (index, mut checkpoints) = saved.max_by_key(|(_, saved)| saved.copy).unwrap();
         assert_eq!(checkpoints.copy, Some(checkpoints.known));
-        let mut member = Member {
-            log: self.site(index).log(shard),
-            ..member(&self.world, index)
-        };
+        // The gateways without that copy name one that has it.
+        for (other, gateway) in &self.gateways {
+            let status = gateway.status.borrow();
+            let copy_of = |name: &String| {
+                let gateway = &self.gateways[&name.parse::<usize>().unwrap()];
+                gateway.status.borrow().checkpoints[shard].copy
+            };
+            let named = status.shards[shard].later_copy.as_ref().map(copy_of);
+            let is_behind = status.checkpoints[shard].copy < checkpoints.copy;
+            assert_eq!(named, is_behind.then_some(checkpoints.copy), "{other}");
+        }
+        let mut source: Arc<MemoryStore> = empty_store();
         if has_copy {
-            member.copy =
-                Arc::<MemoryStore>::clone(&self.world.lock().shards[shard].latest_copies[&index]);
+            source = Arc::clone(&self.world.lock().shards[shard].latest_copies[&index]);
         } else {
             checkpoints.copy = None;
             self.world.lock().shards[shard].acknowledged.0 = 0;
         }
-        member.restore(checkpoints).await.unwrap()
+        let restore = Restore {
+            log: self.site(index).log(shard),
+            source,
+            checkpoints,
+            shards: self.shards,
+            lease: LEASE,
+        };
+        restore.run(|_| true, Batch::new()).await.unwrap()
     }
 
     async fn inject_fault(&mut self, rng: &mut StdRng, gateways: usize) {
@@ -270,12 +285,12 @@ async fn new_gateway_takes_only_its_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shards_of_a_killed_gateway_are_owned_within_4_s() {
-    for (shards, gateways, delay) in [(1, 2, 0), (4, 2, 700), (6, 3, 1400)] {
+async fn shards_of_a_killed_gateway_are_owned_within_3_s() {
+    for (shards, gateways, delay) in [(1, 2, 0), (4, 2, 350), (6, 3, 700)] {
         let mut cluster = Cluster::settled(shards, gateways).await;
         sleep(Duration::from_millis(delay)).await;
         cluster.kill(cluster.owners()[0].unwrap()).await;
-        cluster.expect_owners_by(Instant::now() + 4 * SECOND).await;
+        cluster.expect_owners_by(Instant::now() + 3 * SECOND).await;
         cluster.settle().await;
     }
 }
@@ -348,7 +363,7 @@ async fn shards_are_owned_within_25_s_when_two_machines_fail() {
     cluster.kill(1).await;
     cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
     let gateways = cluster.gateways[&2].status.borrow().gateways.clone();
-    let (silent, active) = (GatewayPhase::Silent, GatewayPhase::Active);
+    let (silent, active) = (GatewayPhase::Silent, GatewayPhase::Running);
     assert!((gateways.iter().map(|gateway| gateway.state)).eq([silent, silent, active]));
 
     cluster.kill(2).await;
@@ -462,8 +477,6 @@ async fn accepted_loss_is_not_reported_again_by_a_gateway_that_was_stopped() {
         assert_eq!(cluster.restore(0, false).await, is_deleted);
         cluster.start(0);
         cluster.settle().await;
-        let set_aside = &cluster.world.lock().shards[0].set_aside;
-        assert!(set_aside == &[0, 1] || set_aside == &[1, 0]);
     }
 }
 
@@ -524,32 +537,35 @@ async fn number_of_shards_changes_only_by_replacement() {
     cluster.world.lock().logs[MEMBERS].truncate(1);
     assert!(cluster.refusal(1, "a").await.starts_with(expected));
 
-    let log = cluster.site(0).log(MEMBERS);
-    set_shard_count(log, 3).await.unwrap();
+    for log in [MEMBERS, 0, 1, 2] {
+        erase(&*cluster.site(0).log(log), LEASE).await.unwrap();
+    }
+    let restore = |shard| Restore {
+        log: cluster.site(0).log(shard),
+        source: empty_store(),
+        checkpoints: Checkpoints::default(),
+        shards: 3,
+        lease: LEASE,
+    };
+    let [first, second, last] = [0, 1, 2].map(restore);
+    for restore in [first, second] {
+        restore.run(|_| true, Batch::new()).await.unwrap();
+    }
+    cluster.world.lock().shards = Default::default();
+    assert!(
+        cluster
+            .refusal(2, "a")
+            .await
+            .contains("but 3 in the cluster")
+    );
+
+    // The shard that an interrupted import has not reached must not start empty.
     cluster.shards = 3;
     cluster.start(0);
-    cluster.expect_owners_by(Instant::now() + SECOND).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn cluster_from_before_the_members_log_continues_with_one_shard() {
-    let mut cluster = Cluster::new(0, 1, 0);
-    let owner = member(&cluster.world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
-    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
-        for number in 1..10 {
-            let put = store.put(key(number), value(number));
-            put.await.unwrap().await.unwrap();
-        }
-        let error = cluster.refusal(4, "a").await;
-        assert!(error.contains("is 4 here, but 1 in the cluster"), "{error}");
-        cluster.world.lock().shards[0].acknowledged = (9, 0);
-        cluster.start(1);
-        sleep(2 * LEASE).await;
-        release.cancel();
-    });
-    result.unwrap();
-    cluster.expect_owners_by(Instant::now() + SECOND).await;
+    sleep(LEASE).await;
+    assert!(cluster.is_lost(2));
+    last.run(|_| true, Batch::new()).await.unwrap();
+    cluster.expect_owners_by(Instant::now() + 3 * SECOND).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -123,7 +123,7 @@ async fn run(
         tokio::select! {
             biased;
             Some(ended) = writers.join_next() => Result::expect(ended, "a writer has panicked"),
-            result = &mut running => return result.map_err(|failure| failure.error),
+            result = &mut running => return result,
             Some(shard) = owned.recv() => {
                 writers.spawn(pausable(site, serve(site.clone(), shard)));
             }
@@ -134,6 +134,10 @@ async fn run(
 /// Writes numbered rows until the shard is handed over or lost.
 async fn serve(site: Site, shard: OwnedShard) {
     let (index, epoch) = (shard.index, shard.epoch);
+    // A gateway that was paused may have lost the shard already.
+    if shard.store.stats().await.is_err() {
+        return;
+    }
     let last = check_rows(&*shard.store).await;
     let _serving = {
         let world = &mut *site.world.lock();

@@ -10,8 +10,8 @@ use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
 
 use super::{LEASE, World, check_rows, key, member, value};
-use crate::ClusterError;
 use crate::store::{ReplicatedStore, Request};
+use crate::{ClusterError, read_log, wait_for_silence};
 
 #[tokio::test(start_paused = true)]
 async fn standby_takes_over_at_once_after_a_release_and_within_the_lease_after_a_kill() {
@@ -48,23 +48,6 @@ async fn store_is_fenced_before_a_takeover_even_if_the_owner_does_not_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn different_setting_is_refused_only_while_another_gateway_is_active() {
-    let world = World::new(0, 0.0);
-    let different = || {
-        let mut member = member(&world, 1);
-        member.profile.settings.insert("key".into(), "b".into());
-        member.take_over()
-    };
-    let owner = member(&world, 0).take_over().await.unwrap();
-    let error = tokio::select! {
-        _ = owner.run(CancellationToken::new()) => unreachable!(),
-        result = different() => result.unwrap_err(),
-    };
-    assert!(error.to_string().starts_with("key is b here, but a on"));
-    different().await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
 async fn log_with_deleted_records_is_never_claimed() {
     for (deleted, problem) in [
         (1, "records 1 to 1 were deleted"),
@@ -77,7 +60,7 @@ async fn log_with_deleted_records_is_never_claimed() {
         let standby = member(&world, 1);
         let status = Arc::clone(&standby.status);
         assert!(timeout(LEASE * 3, standby.take_over()).await.is_err());
-        assert!(status.get().problem.unwrap().starts_with(problem));
+        assert!(status.lock().clone().problem.unwrap().starts_with(problem));
     }
 }
 
@@ -130,9 +113,12 @@ async fn standby_waits_for_space_on_its_disk() {
     result.unwrap();
 
     let (mut standby, (requests, mut writes)) = (member(&world, 1), mpsc::channel(1));
-    let (disk, status) = (Arc::clone(&standby.copy), Arc::clone(&standby.status));
+    let (disk, status) = (
+        Arc::new(Arc::clone(&standby.copy)),
+        Arc::clone(&standby.status),
+    );
     standby.copy = Arc::new(ReplicatedStore {
-        copy: Arc::clone(&disk),
+        copy: Arc::downgrade(&disk),
         requests,
         deadline: Arc::new(Instant::now().into()),
     });
@@ -143,7 +129,14 @@ async fn standby_waits_for_space_on_its_disk() {
         };
         writes.recv().await.unwrap().reply.send(Err(full)).unwrap();
         let Request { batch, reply } = writes.recv().await.unwrap();
-        assert!(status.get().problem.unwrap().starts_with("cannot write"));
+        assert!(
+            status
+                .lock()
+                .clone()
+                .problem
+                .unwrap()
+                .starts_with("cannot write")
+        );
         reply.send(disk.batch(batch).await.map(drop)).unwrap();
     });
     assert_eq!(check_rows(&*next.unwrap().store()).await, 1);
@@ -189,7 +182,12 @@ async fn standby_keeps_its_copy_when_the_log_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn catching_up_copies_the_store_without_claiming_the_log() {
     let world = World::new(0, 0.0);
-    member(&world, 1).catch_up().await.unwrap();
+    let read = async || {
+        let reader = member(&world, 1);
+        let result = read_log(reader.log, Arc::clone(&reader.copy), LEASE).await;
+        result.map(|()| reader.copy)
+    };
+    read().await.unwrap();
     let owner = member(&world, 0).take_over().await.unwrap();
     let (store, release) = (owner.store(), CancellationToken::new());
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
@@ -197,12 +195,35 @@ async fn catching_up_copies_the_store_without_claiming_the_log() {
         release.cancel();
     });
     result.unwrap();
-    let (reader, end) = (member(&world, 1), world.lock().logs[0].end);
-    let copy = Arc::clone(&reader.copy);
-    reader.catch_up().await.unwrap();
-    assert_eq!(check_rows(&*copy).await, 1);
+    let end = world.lock().logs[0].end;
+    assert_eq!(check_rows(&*read().await.unwrap()).await, 1);
     assert_eq!(world.lock().logs[0].end, end);
 
     world.lock().logs[0].records.remove(&1);
-    member(&world, 1).catch_up().await.unwrap_err();
+    read().await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_fails_while_an_owner_runs_and_waits_for_one_that_was_killed() {
+    let world = World::new(0, 0.0);
+    let log = member(&world, 1).log;
+    assert!(!wait_for_silence(&*log, LEASE).await.unwrap());
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let error = tokio::select! {
+        ended = owner.run(CancellationToken::new()) => panic!("{ended:?}"),
+        result = wait_for_silence(&*log, LEASE) => result.unwrap_err(),
+    };
+    assert!(error.to_string().contains("0 is active"), "{error}");
+    let killed_at = Instant::now();
+    assert!(wait_for_silence(&*log, LEASE).await.unwrap());
+    assert!(killed_at.elapsed() >= LEASE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_does_not_keep_the_copy_open_after_its_owner_has_ended() {
+    let first = member(&World::new(0, 0.0), 0);
+    let copy = Arc::clone(&first.copy);
+    let store = first.take_over().await.unwrap().store();
+    assert!(matches!(store.get(key(1)).await, Err(StoreError::Closed)));
+    assert_eq!(Arc::strong_count(&copy), 1);
 }

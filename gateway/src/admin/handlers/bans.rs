@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,7 +16,6 @@ use weida_bridge::access::auth::ClientSelector;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::admin::shards::ShardRelay;
 use crate::monitor::{BanError, BanInfo, BanList, GatewayState};
 
 /// The longest note on a ban, in bytes.
@@ -55,7 +54,7 @@ pub(in crate::admin) async fn list(
     State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Result<Json<Page<BanInfo>>, Problem> {
-    let bans = loaded(&state)?.list().await;
+    let bans = loaded(&state)?.list();
     Ok(Json(paging.page(bans, |ban| ban.clients.clone())))
 }
 
@@ -96,7 +95,7 @@ pub(in crate::admin) async fn remove(
 ) -> Result<Json<BanInfo>, Problem> {
     let (selector, bans) = (parse(&clients)?, loaded(&state)?);
     let name = selector.to_string();
-    if bans.list().await.iter().any(|ban| ban.clients == name) {
+    if bans.list().iter().any(|ban| ban.clients == name) {
         info!(code = "ADM006", ?clients, by = %caller, "operator removed a ban");
         caller.audit(&state, "unban", json!({ "clients": clients }));
     }
@@ -111,23 +110,16 @@ pub(in crate::admin) async fn remove(
 pub(in crate::admin) async fn disconnect(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    relay: Option<Extension<Arc<dyn ShardRelay>>>,
-    uri: Uri,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<Disconnected>, Problem> {
     let selector = parse(&clients)?;
-    let (local_state, local_caller) = (Arc::clone(&state), caller.clone());
     let work = spawn_blocking(move || {
-        let disconnected = local_state.bans().security().disconnect(&selector);
+        let disconnected = state.bans().security().disconnect(&selector);
         let details = json!({ "clients": clients, "disconnected": disconnected });
-        local_caller.audit(&local_state, "disconnect", details);
+        caller.audit(&state, "disconnect", details);
         disconnected
     });
-    let mut disconnected = work.await.map_err(|error| Problem::internal(&error))?;
-    // A request from another gateway has no relay.
-    if let Some(Extension(relay)) = relay {
-        disconnected += relay.disconnect(&state, caller, uri).await?;
-    }
+    let disconnected = work.await.map_err(|error| Problem::internal(&error))?;
     Ok(Json(Disconnected { disconnected }))
 }
 
@@ -146,9 +138,6 @@ fn loaded(state: &GatewayState) -> Result<&BanList, Problem> {
 
 impl From<BanError> for Problem {
     fn from(error: BanError) -> Self {
-        if matches!(error, BanError::Moved) {
-            return Self::busy(error.to_string());
-        }
         Self::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved")
             .with_detail(error.to_string())
     }

@@ -6,38 +6,37 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use weida_bridge::access::auth::{ClientInfo, Identity};
+use weida_bridge::adapter::members::{GatewayPhase, GatewayView, ShardView};
 use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
 use weida_bridge::{BoxFuture, MemoryStore, Store};
-use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
+use weida_cluster::ClusterStatus;
 
 use super::operators::{send_request, token_file_with_three_roles};
 use super::*;
 use crate::config::{AuditDestination, AuditSettings};
 use crate::telemetry::audit::AuditLog;
 
-const LEASE: Duration = Duration::from_secs(20);
 /// The owner of each shard.
 const OWNERS: [Option<&str>; 3] = [Some("a"), Some("b"), None];
 
 fn cluster_status(own_name: &str) -> ClusterStatus {
-    let gateway = |(shard, name): (usize, &str)| GatewayStatus {
+    let gateway = |(shard, name): (usize, &str)| GatewayView {
         name: name.to_owned(),
         address: None,
         is_self: name == own_name,
-        state: GatewayPhase::Active,
+        state: GatewayPhase::Running,
         shards: vec![shard],
-        ..GatewayStatus::default()
+        ..GatewayView::default()
     };
-    let shard = |(index, owner): (usize, Option<&str>)| ShardStatus {
+    let shard = |(index, owner): (usize, Option<&str>)| ShardView {
         index,
         owner: owner.map(str::to_owned),
-        owner_address: None,
         is_local: owner == Some(own_name),
         standby: None,
         position: 7,
-        ..ShardStatus::default()
+        ..ShardView::default()
     };
     ClusterStatus {
         has_joined: true,
@@ -55,6 +54,8 @@ struct Gateway {
     state: Arc<GatewayState>,
     status: watch::Sender<ClusterStatus>,
     server: AdminServer,
+    network: Arc<ShardNetwork>,
+    services: parking_lot::Mutex<Vec<AbortOnDropHandle<std::io::Result<()>>>>,
 }
 
 impl Gateway {
@@ -62,16 +63,18 @@ impl Gateway {
         let state = state();
         state.set_routes(Vec::new());
         let config = admin_config(Some(&token_file_with_three_roles()), false);
-        let relay = Arc::new(crate::cluster::admin::Relay::default());
+        let relay = Arc::new(crate::cluster::admin::Relay::new(Arc::clone(network)));
         let server = AdminServer::start_with(&config, Arc::clone(&state), Some(relay)).unwrap();
         let (status, receiver) = watch::channel(cluster_status(name));
-        state.join_cluster("plant", name, 3, receiver, Some(Arc::clone(network)));
+        state.join_cluster("plant", name, receiver, Arc::clone(network));
         state.set_components(Vec::new());
         state.set_started();
         Self {
             state,
             status,
             server,
+            network: Arc::clone(network),
+            services: parking_lot::Mutex::default(),
         }
     }
 
@@ -81,6 +84,9 @@ impl Gateway {
         let route = RouteHandle::detached(config().routes[0].clone(), GatewayId([1; 8]), None);
         shard.set_routes(vec![route]);
         shard.set_components(Vec::new());
+        let access = Arc::clone(self.server.access());
+        let service = crate::cluster::admin::serve(index, &self.network, shard, access);
+        self.services.lock().push(service);
     }
 
     fn call(&self, role: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
@@ -121,7 +127,7 @@ async fn two_gateways() -> (Gateway, Gateway) {
     (a, b)
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn any_gateway_passes_an_authorized_request_to_the_shard() {
     let ((a, b), folder) = (two_gateways().await, tempfile::tempdir().unwrap());
     let audit = AuditSettings {
@@ -151,20 +157,17 @@ async fn any_gateway_passes_an_authorized_request_to_the_shard() {
     assert!(detail.starts_with("shard 2 has no owner"), "{detail}");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn request_waits_for_a_shard_that_is_starting() {
-    let b = Gateway::start("b", &ShardNetwork::new(3));
-    let shard = b.state.new_shard(1);
-    b.state.add_shard(shard.clone(), new_store()).await.unwrap();
-    let request = tokio::task::spawn_blocking(move || b.get("/api/v1/routes/up?shard=1").0);
+    let b = Arc::new(Gateway::start("b", &ShardNetwork::new(3)));
+    let caller = Arc::clone(&b);
+    let request = tokio::task::spawn_blocking(move || caller.get("/api/v1/routes/up?shard=1").0);
     sleep(Duration::from_millis(200)).await;
-    let route = RouteHandle::detached(config().routes[0].clone(), GatewayId([1; 8]), None);
-    shard.set_routes(vec![route]);
-    shard.set_components(Vec::new());
+    b.add_shard(1, new_store()).await;
     assert_eq!(request.await.unwrap(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn tap_streams_through_another_gateway_until_the_shard_moves() {
     let (a, b) = two_gateways().await;
     let shard = Arc::downgrade(&b.state.shards()[0]);
@@ -186,10 +189,10 @@ async fn tap_streams_through_another_gateway_until_the_shard_moves() {
     timeout(limit, released).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn streams_from_shards_leave_connections_for_other_requests() {
     let (a, _b) = two_gateways().await;
-    let c = Gateway::start("c", a.state.network().unwrap());
+    let c = Gateway::start("c", &a.network);
     c.add_shard(2, new_store()).await;
     let open = |shard: usize| {
         let mut stream = TcpStream::connect(a.server.address()).unwrap();
@@ -207,7 +210,7 @@ async fn streams_from_shards_leave_connections_for_other_requests() {
     assert_eq!(a.get("/api/v1/routes?shard=1").0, 200);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn owner_that_stays_unreachable_raises_an_alarm() {
     #[derive(Debug)]
     struct CutOffFromShard1;
@@ -226,7 +229,7 @@ async fn owner_that_stays_unreachable_raises_an_alarm() {
     network.set_dialer(Arc::new(CutOffFromShard1));
     let state = state();
     let status = watch::channel(cluster_status("a")).1;
-    state.join_cluster("plant", "a", 3, status, Some(network));
+    state.join_cluster("plant", "a", status, network);
     let unreachable_after = |seconds| {
         state.sample(start + Duration::from_secs(seconds));
         let alarms = state.monitor().alarms().into_iter();
@@ -238,7 +241,7 @@ async fn owner_that_stays_unreachable_raises_an_alarm() {
     assert_eq!(state.readiness_checks()[0], ("cluster", None));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn gateway_without_shards_is_ready_until_it_is_cut_off() {
     let ((a, b), start) = (two_gateways().await, Instant::now());
     b.state.remove_shard(1);
@@ -271,7 +274,7 @@ async fn gateway_without_shards_is_ready_until_it_is_cut_off() {
     assert_eq!(b.get("/readyz").0, 503);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn gateway_is_not_ready_when_all_shards_are_lost() {
     let (a, _b) = two_gateways().await;
     for (shard, code) in [(0, 200), (1, 200), (2, 503)] {
@@ -283,7 +286,7 @@ async fn gateway_is_not_ready_when_all_shards_are_lost() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn pause_without_a_shard_applies_to_all_and_fails_if_one_is_missing() {
     let (a, b) = two_gateways().await;
     assert_eq!(
@@ -301,7 +304,7 @@ async fn pause_without_a_shard_applies_to_all_and_fails_if_one_is_missing() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn status_and_metrics_cover_the_local_shards() {
     let (_a, b) = two_gateways().await;
     b.add_shard(2, new_store()).await;
@@ -337,60 +340,68 @@ async fn status_and_metrics_cover_the_local_shards() {
     assert!(types.windows(2).all(|pair| pair[0] != pair[1]));
 }
 
-#[tokio::test]
-async fn bans_reach_every_gateway_and_outlast_the_owner() {
-    let (network, store) = (ShardNetwork::new(3), new_store());
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn bans_reach_every_gateway_also_without_an_owner_of_shard_0() {
+    let network = ShardNetwork::new(3);
     let [a, b] = ["a", "b"].map(|name| Gateway::start(name, &network));
-    a.add_shard(0, Arc::clone(&store)).await;
+    let stores = [new_store(), new_store()];
+    a.add_shard(0, Arc::clone(&stores[0])).await;
+    b.add_shard(1, Arc::clone(&stores[1])).await;
+    // These are more than one announcement holds.
+    for number in 0..100 {
+        let clients = format!("user:{number}").parse().unwrap();
+        a.state.bans().add(clients, None, None).await.unwrap();
+    }
+    // The tasks stand in for the members log.
+    let mut tasks = tokio::task::JoinSet::new();
+    for (index, from, to) in [(0, &a, &b), (1, &b, &a)] {
+        let (sender, mut notes) = watch::channel(Value::Null);
+        let (state, status) = (Arc::clone(&from.state), from.status.subscribe());
+        tasks.spawn(crate::cluster::notes::exchange(
+            state,
+            "log".into(),
+            status,
+            sender,
+        ));
+        let status = to.status.clone();
+        tasks.spawn(async move {
+            loop {
+                notes.changed().await.unwrap();
+                let notes = notes.borrow().clone();
+                status.send_if_modified(|status| {
+                    std::mem::replace(&mut status.gateways[index].notes, notes.clone()) != notes
+                });
+            }
+        });
+    }
+    for number in 0..100 {
+        b.wait_for_ban(&number.to_string(), true).await;
+    }
     let ban = r#"{"clients": "user:eve"}"#;
     assert_eq!(b.call("operate", "POST", "/api/v1/bans", ban).0, 200);
-    assert!(a.is_banned("eve"));
-    b.wait_for_ban("eve", true).await;
-
-    let late = Gateway::start("c", &network);
-    late.state
-        .wait_for_bans(&*new_store(), LEASE, &CancellationToken::new())
-        .await;
-    assert!(late.is_banned("eve"));
+    assert!(a.is_banned("eve") && b.is_banned("eve"));
 
     a.state.remove_shard(0);
-    assert_eq!(Arc::strong_count(&store), 1);
-    assert!(a.is_banned("eve") && b.is_banned("eve"));
-    b.add_shard(0, store).await;
+    (b.status).send_modify(|status| status.shards[0].owner = None);
     let path = "/api/v1/bans?clients=user:eve";
     assert_eq!(b.call("operate", "DELETE", path, "").0, 200);
-    a.wait_for_ban("eve", false).await;
-    late.wait_for_ban("eve", false).await;
+    assert!(!a.is_banned("eve"));
+    // The store of shard 0 still has the ban.
+    let late = Gateway::start("c", &network);
+    late.add_shard(0, Arc::clone(&stores[0])).await;
+    assert!(late.is_banned("eve"));
+    late.add_shard(1, Arc::clone(&stores[1])).await;
+    assert!(!late.is_banned("eve") && late.is_banned("0"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn shard_waits_for_the_bans_during_a_takeover_of_shard_0() {
-    let (state, hand_over) = (state(), CancellationToken::new());
-    let waited = async |hand_over| {
-        let start = Instant::now();
-        state.wait_for_bans(&*new_store(), LEASE, hand_over).await;
-        start.elapsed().as_secs()
-    };
-    assert_eq!(waited(&hand_over).await, 30);
-    let cancelled = CancellationToken::new();
-    cancelled.cancel();
-    assert_eq!(waited(&cancelled).await, 0);
-    let take_over = async {
-        sleep(LEASE).await;
-        state.bans().set_copy("[]".into(), true).await;
-    };
-    assert_eq!(tokio::join!(waited(&hand_over), take_over).0, 20);
-    assert_eq!(waited(&hand_over).await, 0);
-}
-
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn owner_checks_the_role_again() {
     let (a, _b) = two_gateways().await;
     for (role, expected) in [("view", b"HTTP/1.1 403"), ("operate", b"HTTP/1.1 200")] {
         let caller = json!({ "role": role, "principal": "x", "origin": { "Local": { "uid": 0 } } });
         let request =
             format!("POST /api/v1/routes/up:pause HTTP/1.1\r\nweida-caller: {caller}\r\n\r\n");
-        let mut channel = a.state.network().unwrap().connect(1, "admin").await;
+        let mut channel = a.network.connect(1, "admin").await;
         channel.write_all(request.as_bytes()).await.unwrap();
         let mut status = [0; 12];
         channel.read_exact(&mut status).await.unwrap();
@@ -398,7 +409,7 @@ async fn owner_checks_the_role_again() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn disconnect_reaches_every_gateway() {
     let (a, b) = two_gateways().await;
     let _connections = [&a, &b].map(|gateway| {
@@ -413,7 +424,7 @@ async fn disconnect_reaches_every_gateway() {
 #[test]
 fn standby_of_one_shard_is_not_ready() {
     let (state, (status, receiver)) = (state(), watch::channel(cluster_status("c")));
-    state.join_cluster("plant", "c", 1, receiver, None);
+    state.join_cluster("plant", "c", receiver, ShardNetwork::new(1));
     open_components(&state.new_shard(0));
     state.set_started();
     assert!(!state.is_ready());

@@ -16,7 +16,10 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
     }
     let probes = join_all(brokers.iter().map(|spec| spec.probe()));
     #[cfg(feature = "cluster")]
-    let cluster = crate::cluster::probe(config);
+    let cluster = async {
+        let cluster = crate::cluster::Cluster::new(config.clone().into())?;
+        Some((&config.cluster.as_ref()?.name, cluster.probe().await))
+    };
     #[cfg(not(feature = "cluster"))]
     let cluster = async { None::<(&str, Result<(), String>)> };
     let probes = Box::pin(async { tokio::join!(probes, cluster) });

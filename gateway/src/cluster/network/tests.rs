@@ -1,14 +1,19 @@
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use weida_bridge::adapter::members::GatewayView;
 use weida_bridge::cluster::ServiceListener;
-use weida_cluster::ShardStatus;
+
+use weida_testkit::eventually;
 
 use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Gateway {
     network: Arc<ShardNetwork>,
     transport: Transport,
     status: watch::Sender<ClusterStatus>,
+    identity: Identity,
 }
 
 impl Gateway {
@@ -24,17 +29,18 @@ impl Gateway {
             transport: transport.unwrap(),
             network,
             status,
+            identity: identity.clone(),
         }
     }
 
     /// Makes `owner` the owner of shard 0.
     fn set_owner(&self, owner: Option<&Self>) {
-        let shard = ShardStatus {
-            owner_address: owner.map(|owner| owner.transport.address.clone()),
-            ..ShardStatus::default()
-        };
-        self.status
-            .send_modify(|status| status.shards = vec![shard]);
+        let gateway = owner.map(|owner| GatewayView {
+            address: Some(owner.transport.address.clone()),
+            shards: vec![0],
+            ..GatewayView::default()
+        });
+        (self.status).send_modify(|status| status.gateways = Vec::from_iter(gateway));
     }
 
     async fn dial(&self, service: &str) -> Option<Channel> {
@@ -48,6 +54,13 @@ async fn pair() -> (Gateway, Gateway, ServiceListener) {
     let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
     client.set_owner(Some(&owner));
     let service = owner.network.listen(0, "a/service");
+    let is_connected = || {
+        client
+            .transport
+            .dialer
+            .is_connected(&owner.transport.address)
+    };
+    assert!(eventually(is_connected, TIMEOUT).await);
     (client, owner, service)
 }
 
@@ -119,21 +132,62 @@ async fn channels_end_when_their_gateway_is_no_longer_a_member() {
 #[tokio::test]
 async fn port_counts_as_closed_only_after_its_gateway_has_responded() {
     let (client, owner, service) = pair().await;
-    let (links, address) = (client.transport.links(), owner.transport.address.clone());
-    let never_bound = "127.0.0.1:1";
-    let wait_for = async |expected| {
-        let deadline = Instant::now() + 30 * QUIET_TIME;
-        while links.link(&address) != expected {
-            assert!(Instant::now() < deadline && links.link(never_bound) == Link::Down);
-            sleep(PROBE_INTERVAL).await;
-        }
+    let (links, address) = (&client.transport.dialer, owner.transport.address.clone());
+    let never_bound = GatewayView {
+        address: Some("127.0.0.1:1".into()),
+        ..GatewayView::default()
     };
-    wait_for(Link::Up).await;
-    sleep(5 * PROBE_INTERVAL).await;
-    assert_eq!(links.link(&address), Link::Up);
+    (client.status).send_modify(|status| status.gateways.push(never_bound));
+    for _ in 0..5 {
+        assert!(!links.is_closed(&address) && !links.is_closed("127.0.0.1:1"));
+        sleep(PROBE_TIME / 20).await;
+    }
     drop(service);
     owner.transport.close().await;
-    wait_for(Link::Closed).await;
+    assert!(eventually(|| links.is_closed(&address), TIMEOUT).await);
+    assert!(!links.is_closed("127.0.0.1:1"));
+}
+
+/// Returns the first packet that a client without the cluster's key sends.
+async fn initial_packet(runtime: &Runtime) -> Vec<u8> {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("weida://{}/", socket.local_addr().unwrap());
+    let key = Identity::generate().unwrap().fingerprint().unwrap();
+    let (requester, mut packet) = (runtime.requester(Trust::pin(key)), vec![0; 2048]);
+    let length = tokio::select! {
+        result = requester.connect(&url) => panic!("{result:?}"),
+        length = socket.recv(&mut packet) => length.unwrap(),
+    };
+    packet[..length].to_vec()
+}
+
+#[tokio::test]
+async fn unfinished_handshakes_are_limited_and_do_not_keep_a_gateway_out() {
+    let identity = Identity::generate().unwrap();
+    let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
+    let stranger = Runtime::new(RuntimeConfig::default()).unwrap();
+    let limit = RuntimeConfig::default().retry_above_handshakes;
+    let mut sockets = Vec::new();
+    loop {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (packet, mut reply) = (initial_packet(&stranger).await, [0; 2048]);
+        let sent = socket.send_to(&packet, &owner.transport.address).await;
+        sent.unwrap();
+        let received = timeout(TIMEOUT, socket.recv(&mut reply)).await;
+        received.unwrap().unwrap();
+        // A Retry packet (RFC 9000 §17.2.5) costs the gateway no state.
+        if reply[0] & 0xb0 == 0xb0 {
+            break;
+        }
+        sockets.push(socket);
+        // Some handshakes may have timed out.
+        assert!(sockets.len() < 4 * limit, "there is no limit");
+    }
+    assert!(sockets.len() >= limit);
+    let _service = owner.network.listen(0, "a/service");
+    client.set_owner(Some(&owner));
+    let channel = client.network.connect(0, "a/service");
+    timeout(TIMEOUT, channel).await.unwrap();
 }
 
 #[tokio::test]
@@ -150,7 +204,7 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
         sleep(RECONNECT_DELAY).await;
     }
 
-    let trust = owner.transport.dialer.tls.trust.clone();
+    let trust = Trust::pin(owner.identity.fingerprint().unwrap());
     let url = format!("weida://{}/cluster/plant", owner.transport.address);
     let anonymous = ClientTls::new(trust);
     for tls in [anonymous.clone(), anonymous.with_identity(other_key)] {
