@@ -14,11 +14,12 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::{GlobalArgs, config_input, terminal};
-use crate::config::{Config, ConfigFiles, Diagnostics, load, load_files};
+use crate::config::{Config, ConfigSource, Diagnostics, load, load_files};
 use crate::process::sockets::Sockets;
 use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
 
-/// Is set for a gateway that has restarted itself. Its standard input has the [`ConfigFiles`] as JSON.
+/// Is set for a gateway that has restarted itself. Its standard input has the files and the snapshot
+/// of the [`ConfigSource`] as JSON.
 const RESTARTED: &str = "WEIDA_RESTARTED";
 
 #[derive(Debug, Args)]
@@ -34,7 +35,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     let files =
         std::env::var_os(RESTARTED).and_then(|_| serde_json::from_reader(io::stdin().lock()).ok());
     let loaded = match files {
-        Some(files) => load_files(&input, files, Diagnostics::default()),
+        Some((files, snapshot)) => load_files(&input, files, &snapshot, Diagnostics::default()),
         None => load(&input),
     };
     let (config, report) = loaded.map_err(|errors| terminal::invalid(&errors))?;
@@ -57,7 +58,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     let running = crate::start_with(config, inherited, stop, |_: Started| {});
     let report = block_on(runtime, running);
     if let (ExitStatus::Rejoin, Some(active)) = (report.exit, &report.active) {
-        let Err(error) = restart(environment, &active.files);
+        let Err(error) = restart(environment, active);
         terminal::fail_with(format!("failed to restart: {error}"));
     }
     Ok(finish(&report))
@@ -65,9 +66,12 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 
 /// Replaces the process with a new one that has the same ID and arguments. It gets the active
 /// configuration, because the files may hold an edit that was refused, or that is not finished.
-fn restart(environment: Vec<(OsString, OsString)>, files: &ConfigFiles) -> io::Result<Infallible> {
+fn restart(
+    environment: Vec<(OsString, OsString)>,
+    active: &ConfigSource,
+) -> io::Result<Infallible> {
     let mut input = File::from(memfd_create("configuration", MemfdFlags::CLOEXEC)?);
-    input.write_all(&serde_json::to_vec(files)?)?;
+    input.write_all(&serde_json::to_vec(&(&active.files, &active.snapshot))?)?;
     input.rewind()?;
     // The file may have been deleted by an upgrade.
     let program = std::env::current_exe().ok().filter(|path| path.exists());

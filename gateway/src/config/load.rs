@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use weida_bridge::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
+use weida_bridge::config::files::FileSnapshot;
 use weida_bridge::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
 use weida_bridge::report;
 
@@ -100,6 +101,8 @@ pub struct ConfigSource {
     pub root: Section,
     /// The files as they were read.
     pub files: ConfigFiles,
+    /// The validated contents of the files that these refer to. It is empty outside a cluster.
+    pub snapshot: FileSnapshot,
 }
 
 /// The paths and contents of the main file and of those in `conf.d`.
@@ -129,10 +132,11 @@ fn load_from(
 ) -> Result<(Config, Diagnostics), Diagnostics> {
     let mut out = Diagnostics::default();
     let files = read_files(input, text, &mut out);
-    load_files(input, files, out)
+    load_files(input, files, &FileSnapshot::default(), out)
 }
 
-/// Like [`load`], for files that have been read. `out` has the diagnostics so far.
+/// Like [`load`], for files that have been read. The files that they refer to come from `snapshot`,
+/// or are added to it. `out` has the diagnostics so far.
 ///
 /// # Errors
 ///
@@ -140,6 +144,7 @@ fn load_from(
 pub fn load_files(
     input: &ConfigInput,
     files: ConfigFiles,
+    snapshot: &FileSnapshot,
     mut out: Diagnostics,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
     let root = merge(input, &files, &mut out);
@@ -148,7 +153,8 @@ pub fn load_files(
     if out.iter().any(is_unreadable) {
         return Err(out);
     }
-    let config = build(&root, input, files, &mut out);
+    let config = snapshot.scope(|| build(&root, input, files, &mut out));
+    (config.loaded.snapshot).copy_from(snapshot, |_| config.is_in_cluster());
     match out.has_errors() {
         true => Err(out),
         false => Ok((config, out)),
@@ -255,6 +261,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
             settings: Settings::from_root(&root),
             root,
             files,
+            snapshot: FileSnapshot::default(),
         }),
     };
     limits::check_memory(&config, out);

@@ -103,6 +103,15 @@ impl Config {
         self.settings.cluster_lease.is_some()
     }
 
+    /// Runs `work`, which builds parts of the gateway. In a cluster, that can be long after the
+    /// validation, so `work` reads the files as they were then.
+    pub(crate) fn with_files<T>(&self, work: impl FnOnce() -> T) -> T {
+        match self.is_in_cluster() {
+            true => self.loaded.snapshot.scope(work),
+            false => work(),
+        }
+    }
+
     /// Returns the listeners in file order.
     pub fn listeners(&self) -> impl Iterator<Item = &AnyInstance> {
         let instances = self.instances.iter();

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use weida_bridge::config::TrustEntry;
-use weida_bridge::config::files::open_regular;
+use weida_bridge::config::files::{is_in_snapshot_scope, open_regular, read_small};
 use weida_login::CredentialConfig;
+use zeroize::Zeroizing;
 
 use crate::config::Config;
 
@@ -66,9 +67,17 @@ impl FileDigests {
                 .collect(),
         )
     }
+
+    pub(super) fn contains(&self, path: &Path) -> bool {
+        self.0.contains_key(path)
+    }
 }
 
 fn digest(path: &Path) -> Option<[u8; 32]> {
+    if is_in_snapshot_scope() {
+        let bytes = Zeroizing::new(read_small(path, MAX_FILE_BYTES).ok()?);
+        return Some(Sha256::digest(&*bytes).into());
+    }
     let mut file = open_regular(path).ok()?.take(MAX_FILE_BYTES);
     let (mut hasher, mut buffer) = (Sha256::new(), vec![0; 64 * 1024]);
     loop {

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use tracing::info;
 use weida::Fingerprint;
 use weida_bridge::GatewayId;
-use weida_bridge::config::IdentitySettings;
+use weida_bridge::config::{IdentitySettings, MIB, files};
 use zeroize::Zeroizing;
 
 use crate::storage::log::create_private_dir;
@@ -201,6 +201,9 @@ fn write(path: &Path, header_line: &str) -> Result<Fingerprint, IdentityError> {
 ///
 /// Fails if the file cannot be created, read or parsed.
 pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
+    if files::is_in_snapshot(&config.key_file) {
+        return load(config);
+    }
     match create(&config.key_file) {
         Ok(_) => {}
         Err(IdentityError::Exists { .. }) => activate_next_key(&config.key_file)?,
@@ -215,8 +218,20 @@ pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, Iden
 ///
 /// Fails if a file is missing, or contains no key and certificate.
 pub fn load(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
-    check_readable(&config.key_file)?;
+    if !files::is_in_snapshot(&config.key_file) {
+        check_readable(&config.key_file)?;
+    }
+    let read = |path: &Path| {
+        files::read_small(path, MIB).map_err(|source| IdentityError::Unreadable {
+            path: path.to_owned(),
+            source,
+        })
+    };
     let identity = match &config.cert_file {
+        chain if files::is_in_snapshot_scope() => {
+            let chain = chain.as_ref().unwrap_or(&config.key_file);
+            weida::Identity::from_pem(read(chain)?, read(&config.key_file)?)
+        }
         Some(chain) => weida::Identity::from_pem_files(chain, &config.key_file),
         None => weida::Identity::from_pem_file(&config.key_file),
     };

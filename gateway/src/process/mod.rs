@@ -31,6 +31,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::adapter::Process;
+use weida_bridge::config::files::{FileSnapshot, is_in_snapshot};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Pressure, TaskScope};
 use weida_core::Fingerprint;
@@ -227,15 +228,17 @@ impl Host {
         self,
         relay: Option<Arc<dyn ShardRelay>>,
     ) -> Result<Startup, RunError> {
-        let resources = create_resources(&self.config, self.metrics, self.failed)?;
+        let config = &self.config;
+        let resources =
+            config.with_files(|| create_resources(config, self.metrics, self.failed))?;
         let state = Arc::clone(&resources.state);
-        let admin = AdminServer::start_with(&self.config.admin, state, relay).map_err(fatal)?;
+        let admin = config.with_files(|| AdminServer::start_with(&config.admin, state, relay));
         Ok(Startup {
             resources: Arc::new(resources),
-            admin,
+            admin: admin.map_err(fatal)?,
             // Hash the files before any component reads them, so that the next check detects a
             // change in between.
-            files: FileDigests::read(&self.config),
+            files: config.with_files(|| FileDigests::read(config)),
             config: self.config,
             manager: self.manager,
             signals: self.signals,
@@ -386,7 +389,11 @@ pub(crate) fn create_resources(
     failed: CancellationToken,
 ) -> Result<Resources, RunError> {
     let settings = &config.settings.identity;
-    let previous = identity::load(settings).ok();
+    // A key that a rotation is about to replace must not enter the snapshot.
+    let previous = match is_in_snapshot(&settings.key_file) {
+        true => identity::load(settings).ok(),
+        false => FileSnapshot::default().scope(|| identity::load(settings).ok()),
+    };
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
     let identity = identity::load_or_create(settings).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;

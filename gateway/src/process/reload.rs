@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::TaskScope;
+use weida_bridge::config::files::FileSnapshot;
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_net::PreparedTls;
 
@@ -23,7 +24,7 @@ use super::shards::{Placer, Shards};
 use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
-use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, needs_restart};
+use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, load_files, needs_restart};
 use crate::monitor::{GatewayState, ReloadResult};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
@@ -80,6 +81,7 @@ pub(super) struct NextConfig {
     /// Whether nothing has changed, and this reload only restarts failed components.
     is_retry: bool,
     files: FileDigests,
+    snapshot: FileSnapshot,
     /// In the order of [`Gateway::topologies`].
     topologies: Vec<PreparedTopology>,
     admin_tls: Option<PreparedTls>,
@@ -103,6 +105,27 @@ impl Preparer {
                 Err(diagnostics) => return Err(diagnostics.entries().to_vec()),
             },
         };
+        // The watched files are read again, and the gateway's key never is.
+        let (snapshot, identity) = (FileSnapshot::default(), &active.settings.identity);
+        snapshot.copy_from(&config.loaded.snapshot, |path| {
+            trigger == Trigger::Request || !self.files.contains(path)
+        });
+        snapshot.copy_from(&active.loaded.snapshot, |path| {
+            path == identity.key_file || Some(path) == identity.cert_file.as_deref()
+        });
+        match config.is_in_cluster() {
+            true => snapshot.scope(|| self.prepare(trigger, config, snapshot.clone())),
+            false => self.prepare(trigger, config, snapshot),
+        }
+    }
+
+    fn prepare(
+        &self,
+        trigger: Trigger,
+        config: Arc<Config>,
+        snapshot: FileSnapshot,
+    ) -> Preparation {
+        let active = &self.config;
         let changes = active.loaded.settings.changes(&config.loaded.settings);
         let files = FileDigests::read(&config);
         // Secrets that are read from files do not appear in `changes`, so compare them separately.
@@ -120,6 +143,12 @@ impl Preparer {
         let restart_errors = needs_restart(&active.loaded.settings, &changes);
         if restart_errors.has_errors() {
             return Err(restart_errors.entries().to_vec());
+        }
+        // Components that run on another gateway may start here later, with these files.
+        if trigger == Trigger::Timer && config.is_in_cluster() && files != self.files {
+            let (input, texts) = (&config.loaded.input, config.loaded.files.clone());
+            load_files(input, texts, &snapshot, Diagnostics::default())
+                .map_err(|diagnostics| diagnostics.entries().to_vec())?;
         }
         let admin_tls = self.access.certificates().zip(config.admin.tls.as_ref());
         let admin_tls = admin_tls.map(|(server, tls)| server.prepare_reload(tls));
@@ -139,6 +168,7 @@ impl Preparer {
             changes,
             is_retry: is_same,
             files,
+            snapshot,
             topologies,
             admin_tls,
         })))
@@ -238,6 +268,7 @@ impl Gateway {
 
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
+        (config.loaded.snapshot).copy_from(&next.snapshot, |_| true);
         let shards = self.shards.running_mut().into_iter();
         let shards = shards.map(|shard| &mut shard.topology);
         let topologies = self.topology.iter_mut().chain(shards).zip(next.topologies);

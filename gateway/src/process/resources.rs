@@ -76,9 +76,11 @@ impl Resources {
         let mut topology = Topology::new(&config, cx);
         let (planner, planned) = (topology.planner(), Arc::clone(&config));
         let tolerates_failures = parts.tolerates_failures;
-        let prepared = spawn_blocking(move || match tolerates_failures {
-            true => planner.prepare_available(&planned),
-            false => planner.prepare(&planned),
+        let prepared = spawn_blocking(move || {
+            planned.with_files(|| match tolerates_failures {
+                true => planner.prepare_available(&planned),
+                false => planner.prepare(&planned),
+            })
         });
         let mut prepared = prepared.await.map_err(fatal)??;
         if let Some(persistence) = &persistence
