@@ -96,6 +96,7 @@ pub(crate) struct RouteRegistry {
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
+    pauses: tokio::sync::Mutex<pauses::Pauses>,
     /// Closes all routes, including the removed ones.
     pub(crate) close: CancellationToken,
 }
@@ -193,6 +194,7 @@ impl RouteRegistry {
             known: Mutex::default(),
             active: ArcSwap::default(),
             removed: Mutex::default(),
+            pauses: tokio::sync::Mutex::default(),
             close: CancellationToken::new(),
         })
     }

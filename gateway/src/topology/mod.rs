@@ -176,9 +176,7 @@ impl Topology {
             credentials,
             sockets,
         } = prepared;
-        if config.is_in_cluster() {
-            self.routes.restore_pauses(&routes).await;
-        }
+        self.routes.carry_pauses(&config, &routes).await;
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 
         // There is no await from here until the replaced components are signalled to stop, so that

@@ -312,6 +312,13 @@ pub(in crate::admin) async fn apply_action(
         )
         .into_response();
     };
+    // A reload may move a route from shard 0 to this shard.
+    if let Some(route) = state.forwarded_route(name)
+        && matches!(action, "pause" | "resume")
+        && let Err(problem) = save_pause(&state, &route, action == "pause").await
+    {
+        return problem.into_response();
+    }
     let route = match find(&state, name) {
         Ok(route) => route,
         Err(unknown) => return unknown.into_response(),
@@ -378,21 +385,23 @@ async fn set_paused(
         event,
         serde_json::json!({ "route": route.id().as_str(), "changed": changed }),
     );
-    if let Some(registry) = state
-        .started_registry()
-        .filter(|_| state.membership().is_some())
-    {
-        registry
-            .save_pause(route.id(), paused)
-            .await
-            .map_err(|error| {
-                Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved")
-                    .with_detail(format!(
-                        "the change is active, but only until the shard moves: {error}"
-                    ))
-            })?;
-    }
+    save_pause(state, route, paused).await?;
     Ok(Json(RouteView::new(state, route, Instant::now())))
+}
+
+async fn save_pause(
+    state: &GatewayState,
+    route: &RouteHandle,
+    paused: bool,
+) -> Result<(), Problem> {
+    let Some(registry) = state.started_registry() else {
+        return Ok(());
+    };
+    let saved = registry.save_pause(route.config(), paused).await;
+    saved.map_err(|error| {
+        let detail = format!("the change is active, but only until the shard moves: {error}");
+        Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved").with_detail(detail)
+    })
 }
 
 /// Shows how the route would handle a message, without sending it.

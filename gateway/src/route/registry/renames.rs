@@ -67,17 +67,25 @@ fn digest(config: &RouteConfig) -> Option<RouteDigest> {
     if config.is_forwarded || config.route.is_request {
         return None;
     }
+    let (ends, keys) = (hash_ends(config), definition(config).to_string());
+    let keys = key_hash(&[&ends, keys.as_bytes()]);
+    Some(RouteDigest { ends, keys })
+}
+
+/// Returns the keys of a route, without those that depend on its name.
+fn definition(config: &RouteConfig) -> serde_json::Value {
     let mut keys = config.definition();
     keys["name"].take();
     if config.dead_letters_of.is_some() {
         keys["from"].take();
     }
     keys.sort_all_objects();
-    let tenant = config.route.tenant.as_deref().unwrap_or_default();
+    keys
+}
+
+/// Hashes the tenant, the source and the destination of a route.
+pub(super) fn hash_ends(config: &RouteConfig) -> [u8; 16] {
+    let (tenant, keys) = (config.route.tenant.as_deref(), definition(config));
     let [from, to] = ["from", "to"].map(|end| keys[end].to_string());
-    let ends = key_hash(&[tenant.as_bytes(), from.as_bytes(), to.as_bytes()]);
-    Some(RouteDigest {
-        ends,
-        keys: key_hash(&[&ends, keys.to_string().as_bytes()]),
-    })
+    key_hash(&[tenant.unwrap_or_default(), &from, &to].map(str::as_bytes))
 }
