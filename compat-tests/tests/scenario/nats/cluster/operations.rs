@@ -1,7 +1,7 @@
 //! Import, mismatched settings, compaction, failover and a lost stream, with a single NATS server.
 
 use std::io;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::time::Duration;
 
@@ -238,6 +238,12 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     let is_banned = || async { second.command(&["bans"]).await.1.find("thief") };
     assert!(eventually_some(is_banned, TIMEOUT).await.is_some());
 
+    assert!(
+        second
+            .command(&["bans", "add", "client-id:burglar"])
+            .await
+            .0
+    );
     drop(reader);
     standby.stop(TIMEOUT).await.unwrap();
     let (is_ok, output) = (first.command(&["cluster", "import", backup, "--replace"])).await;
@@ -245,6 +251,10 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     let _restored = first.start("LIF001").await;
     let mut reader = Client::connect(first.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"old");
+    // The backup has the first ban, and the replaced store had both.
+    for clients in ["thief", "burglar"] {
+        first.expect(&["bans"], clients).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,11 +373,16 @@ async fn import_spreads_sessions_and_retained_messages_over_the_shards() {
 async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams() {
     const TABLES: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = 2\n\
         bind = '127.0.0.1:0'\n[[route]]\nname = 'jobs'\nto = { broker = 'nats', subject = 'jobs' }\n\
-        from = { listener = 'devices', topic = 'jobs/#' }";
+        from = { listener = 'devices', topic = 'jobs/#' }\n[[credential]]\nfile = 'passwd'";
     const STATUS: &[&str] = &["cluster", "status"];
     let servers = [NatsServer::start(NatsVersion::Current).await];
     let (first, second) = (Site::new(), Site::new());
     let key = first.folder.path().join("key");
+    let passwords = [&first, &second].map(|site| site.folder.path().join("passwd"));
+    for file in &passwords {
+        std::fs::write(file, "").unwrap();
+        std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    }
     first.configure(&key, &servers, TABLES);
     second.configure(&key, &servers, &TABLES.replace("jobs/#", "tasks/#"));
     let _survivor = first.start("LIF001").await;
@@ -391,20 +406,29 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         .unwrap();
     first.expect(&["routes", "pause", "jobs"], "paused").await;
     assert!(first.command(&["bans", "add", "client-id:thief"]).await.0);
-    let assert_is_paused = async || {
+    let assert_is_paused = async |route| {
         for shard in ["0", "1"] {
-            let show = ["routes", "show", "jobs", "--shard", shard];
+            let show = ["routes", "show", route, "--shard", shard];
             first.expect(&show, r#""state": "paused""#).await;
         }
     };
 
     victim.kill().unwrap();
     let killed_at = Instant::now();
-    assert_is_paused().await;
+    assert_is_paused("jobs").await;
     // The lease would end 18 to 20 s after the kill.
     assert!(killed_at.elapsed() < Duration::from_secs(17));
 
-    // The gateway restarts when it loses its shards, and must not read this edit then.
+    let renamed = TABLES.replace("name = 'jobs'", "name = 'work'");
+    first.configure(&key, &servers, &renamed);
+    assert!(first.command(&["reload"]).await.0);
+    assert_is_paused("work").await;
+
+    // The gateway restarts when it loses its shards, and must not read these edits then.
+    let pem = std::fs::read(&key).unwrap();
+    for file in [&key, &passwords[0]] {
+        std::fs::write(file, "a mistake").unwrap();
+    }
     first.configure(&key, &servers, &format!("{TABLES}\ntyping = 'mistake'"));
     assert!(!first.command(&["reload"]).await.0);
     let nats = NatsClient::connect(&servers[0]).await;
@@ -417,7 +441,9 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         .await;
     first.expect(STATUS, "cluster recover").await;
 
-    first.configure(&key, &servers, TABLES);
+    first.configure(&key, &servers, &renamed);
+    std::fs::write(&key, pem).unwrap();
+    std::fs::write(&passwords[0], "").unwrap();
     // The copies of a stopped gateway may be outdated.
     let (is_ok, output) = second.command(&["cluster", "recover"]).await;
     assert!(!is_ok && output.contains("start all gateways"), "{output}");
@@ -425,7 +451,7 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     assert!(is_ok && output.contains("shard 1 was restored"), "{output}");
     let mut reader = Client::connect(first.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"kept");
-    assert_is_paused().await;
+    assert_is_paused("work").await;
     first.expect(&["bans"], "thief").await;
     assert!(
         first
@@ -433,5 +459,17 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
             .path()
             .join("data/cluster-copy.replaced/shard-1")
             .is_dir()
+    );
+
+    // A pause ends with its route.
+    let other = TABLES.replace("jobs", "tasks");
+    for tables in [&other, &renamed] {
+        first.configure(&key, &servers, tables);
+        assert!(first.command(&["reload"]).await.0);
+    }
+    let (is_ok, output) = first.command(&["routes", "show", "work"]).await;
+    assert!(
+        is_ok && !output.contains(r#""state": "paused""#),
+        "{output}"
     );
 }
