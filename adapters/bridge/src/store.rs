@@ -77,6 +77,15 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
     /// Returns the current number of entries and their size.
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>>;
 
+    /// Returns the used space and the limits without waiting, or `None` if they are unknown.
+    fn space(&self) -> Option<StoreSpace> {
+        None
+    }
+
+    /// Changes the size limit, if the store has one. A store that is above the new limit keeps its
+    /// entries, and rejects growth until it has shrunk.
+    fn set_max_bytes(&self, _max_bytes: u64) {}
+
     /// Returns whether another gateway of a cluster may have taken over the store. That is final.
     ///
     /// A process that resumes after a long pause is about to stop, but its tasks may run first.
@@ -104,6 +113,17 @@ pub struct StoreStats {
     pub entries: u64,
     /// The total size of keys and values in bytes.
     pub bytes: u64,
+}
+
+/// The result of [`Store::space`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoreSpace {
+    /// The total size of keys and values in bytes.
+    pub bytes: u64,
+    /// The limit for `bytes`.
+    pub max_bytes: u64,
+    /// The bytes that the store may still take from its disk. `u64::MAX` without a disk.
+    pub available_disk_bytes: u64,
 }
 
 /// A future that resolves when a write is durable. For a file store, that is after the next sync.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreStats};
+use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
 /// A batch that waits for the owner's task.
@@ -61,6 +61,16 @@ impl Store for ReplicatedStore {
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
         Box::pin(async move { self.copy()?.stats().await })
+    }
+
+    fn space(&self) -> Option<StoreSpace> {
+        self.copy().ok()?.space()
+    }
+
+    fn set_max_bytes(&self, max_bytes: u64) {
+        if let Ok(copy) = self.copy() {
+            copy.set_max_bytes(max_bytes);
+        }
     }
 
     fn is_fenced(&self) -> bool {

@@ -233,7 +233,6 @@ impl Cluster {
                 "the key in `identity.key_file`",
                 state.fingerprint().to_string(),
             ),
-            ("`store.max_bytes`", config.store.max_bytes.to_string()),
             ("`cluster.lease`", format!("{:?}", self.lease)),
         ];
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();

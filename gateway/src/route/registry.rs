@@ -235,6 +235,11 @@ impl RouteRegistry {
             .collect()
     }
 
+    /// Returns the routes' data, unless this is the front end of a cluster.
+    pub(crate) fn persistence(&self) -> Option<&Persistence> {
+        self.persistence.as_deref()
+    }
+
     /// Returns the name and the number of stored messages of each route that is not active but has
     /// spooled messages or dead letters.
     pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {

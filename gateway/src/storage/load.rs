@@ -131,6 +131,10 @@ impl Persistence {
         &self.records
     }
 
+    pub(crate) fn store(&self) -> &dyn Store {
+        &*self.store
+    }
+
     /// Keeps the store informed of jumps of the system clock. Never returns.
     pub(crate) async fn track_clock(&self) {
         clock::track(&*self.store, self.clock).await;

@@ -176,6 +176,9 @@ impl Topology {
             credentials,
             sockets,
         } = prepared;
+        if let Some(persistence) = self.routes.persistence() {
+            persistence.store().set_max_bytes(config.store.max_bytes);
+        }
         self.routes.carry_pauses(&config, &routes).await;
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 

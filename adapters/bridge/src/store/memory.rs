@@ -7,7 +7,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreStats, Write};
+use super::{
+    Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreSpace, StoreStats, Write,
+};
 use crate::BoxFuture;
 
 /// A bounded in-memory store. It is not durable, and its tokens resolve immediately.
@@ -18,13 +20,13 @@ use crate::BoxFuture;
 pub struct MemoryStore {
     state: Mutex<State>,
     max_entries: u64,
-    max_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct State {
     rows: BTreeMap<Bytes, Bytes>,
     bytes: u64,
+    max_bytes: u64,
     /// The unresolved tokens, while a test holds commits back.
     held: Option<Vec<CommitPromise>>,
 }
@@ -38,9 +40,11 @@ impl MemoryStore {
     #[must_use]
     pub fn new(max_entries: u64, max_bytes: u64) -> Self {
         Self {
-            state: Mutex::new(State::default()),
+            state: Mutex::new(State {
+                max_bytes,
+                ..State::default()
+            }),
             max_entries,
-            max_bytes,
         }
     }
 
@@ -122,13 +126,13 @@ impl MemoryStore {
             });
         }
         if bytes
-            > self
+            > state
                 .max_bytes
                 .max(state.bytes.saturating_add(batch.allowed_growth()))
         {
             return Err(StoreError::Full {
                 needed: bytes,
-                bound: self.max_bytes,
+                bound: state.max_bytes,
                 unit: "bytes",
             });
         }
@@ -189,6 +193,19 @@ impl Store for MemoryStore {
         };
         drop(state);
         Box::pin(ready(Ok(stats)))
+    }
+
+    fn space(&self) -> Option<StoreSpace> {
+        let state = self.state.lock();
+        Some(StoreSpace {
+            bytes: state.bytes,
+            max_bytes: state.max_bytes,
+            available_disk_bytes: u64::MAX,
+        })
+    }
+
+    fn set_max_bytes(&self, max_bytes: u64) {
+        self.state.lock().max_bytes = max_bytes;
     }
 }
 

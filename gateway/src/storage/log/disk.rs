@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_bridge::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats, Write,
 };
 use weida_bridge::{BoxFuture, Store, StoreError};
 use weida_store::{Damage, DamageKind, FileSystem, Options, Reader, Writer};
@@ -38,6 +38,9 @@ const REQUEST_OVERHEAD_BYTES: usize = 256;
 pub(super) struct DiskStore {
     reader: Reader,
     metrics: Arc<StoreMetrics>,
+    /// Shared with the writer thread.
+    max_bytes: Arc<AtomicU64>,
+    min_free_disk: u64,
     capacity: Arc<Semaphore>,
     is_damaged_copy: Arc<AtomicBool>,
     /// The writer's queue, and a channel whose end stops the check. `None` only during drop.
@@ -49,6 +52,7 @@ impl DiskStore {
     /// Recovers the store and starts its threads.
     pub(super) fn open(fs: Arc<dyn FileSystem>, config: WriterConfig) -> Result<Self, FolderError> {
         let metrics = Arc::clone(&config.metrics);
+        let (max_bytes, min_free_disk) = (Arc::clone(&config.max_bytes), config.min_free_disk);
         let (is_copy, is_damaged_copy) = (config.is_copy, Arc::<AtomicBool>::default());
         let options = Options {
             may_correct: is_state,
@@ -79,6 +83,8 @@ impl DiskStore {
         Ok(Self {
             reader,
             metrics,
+            max_bytes,
+            min_free_disk,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             is_damaged_copy,
             channels: Some((queue, stop)),
@@ -207,6 +213,19 @@ impl Store for DiskStore {
                 bytes: usage.bytes,
             })
         }))
+    }
+
+    fn space(&self) -> Option<StoreSpace> {
+        let (bytes, free_bytes) = self.metrics.usage();
+        Some(StoreSpace {
+            bytes,
+            max_bytes: self.max_bytes.load(Ordering::Relaxed),
+            available_disk_bytes: free_bytes.saturating_sub(self.min_free_disk),
+        })
+    }
+
+    fn set_max_bytes(&self, max_bytes: u64) {
+        self.max_bytes.store(max_bytes, Ordering::Relaxed);
     }
 }
 

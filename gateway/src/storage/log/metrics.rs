@@ -60,6 +60,14 @@ impl StoreMetrics {
         self.free_bytes.set(signed(free_bytes));
     }
 
+    /// Returns the stored bytes and the free bytes of the disk, as last recorded.
+    pub(super) fn usage(&self) -> (u64, u64) {
+        (
+            self.bytes.get().unsigned_abs(),
+            self.free_bytes.get().unsigned_abs(),
+        )
+    }
+
     pub(super) fn record_error(&self, error: &StoreError) {
         self.errors(error.kind()).map(Counter::inc);
     }

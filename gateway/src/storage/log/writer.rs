@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ pub(super) struct WriterConfig {
     pub(super) path: PathBuf,
     pub(super) group_operations: usize,
     pub(super) group_max_delay: Duration,
-    pub(super) max_bytes: u64,
+    /// A reload can change it.
+    pub(super) max_bytes: Arc<AtomicU64>,
     pub(super) min_free_disk: u64,
     pub(super) is_copy: bool,
     pub(super) metrics: Arc<StoreMetrics>,
@@ -56,7 +58,7 @@ impl WriterConfig {
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,
             },
             group_max_delay: settings.group_max_delay,
-            max_bytes: settings.max_bytes,
+            max_bytes: Arc::new(settings.max_bytes.into()),
             min_free_disk: settings.min_free_disk,
             metrics: StoreMetrics::new(metrics),
         }
@@ -85,6 +87,11 @@ pub(super) struct WriterThread {
     log: Writer,
     config: WriterConfig,
     free_bytes: u64,
+    /// The size limit, as last read from `config`.
+    max_bytes: u64,
+    /// The smallest size of the store since `max_bytes` changed. If a lowered limit is below it,
+    /// the reserve starts here instead, because draining the store needs the reserve.
+    smallest_bytes: u64,
     /// When the disk last had no space for a write. A quota does not show in `free_bytes`.
     disk_full_at: Option<Instant>,
     full_logged_at: Option<Instant>,
@@ -100,6 +107,8 @@ impl WriterThread {
             log,
             config,
             free_bytes: u64::MAX,
+            max_bytes: 0,
+            smallest_bytes: 0,
             disk_full_at: None,
             full_logged_at: None,
             is_failing: false,
@@ -232,11 +241,15 @@ impl WriterThread {
     /// Appends the first requests with one write, and adds their results.
     fn append(&mut self, requests: &[Request], results: &mut Vec<Result<(), StoreError>>) {
         let stored = self.log.reader().usage().bytes;
+        let max_bytes = self.config.max_bytes.load(Ordering::Relaxed);
+        let has_changed = std::mem::replace(&mut self.max_bytes, max_bytes) != max_bytes;
+        if has_changed || stored < self.smallest_bytes {
+            self.smallest_bytes = stored;
+        }
         let mut upper_bound = stored;
         let fitting = requests.iter().take_while(|Request { batch, .. }| {
             upper_bound = upper_bound.saturating_add(batch.bytes() as u64);
-            upper_bound <= batch.size_limit(self.config.max_bytes)
-                && self.free_bytes >= self.min_free_bytes(batch)
+            upper_bound <= self.size_limit(batch) && self.free_bytes >= self.min_free_bytes(batch)
         });
         let fitting = &requests[..fitting.count()];
         // After a failure, each batch is tried alone, because removals succeed on a full disk.
@@ -261,6 +274,13 @@ impl WriterThread {
             })
         }));
         self.observe(appended)
+    }
+
+    fn size_limit(&self, batch: &Batch) -> u64 {
+        batch.size_limit(match batch.may_use_reserve() {
+            true => self.max_bytes.max(self.smallest_bytes),
+            false => self.max_bytes,
+        })
     }
 
     const fn min_free_bytes(&self, batch: &Batch) -> u64 {
@@ -292,10 +312,7 @@ impl WriterThread {
             removed += row.map_or(0, |row| key.len() + row.value.map_or(0, |v| v.len())) as u64;
         }
         let needed = (stored + added).saturating_sub(removed);
-        let (bound, min_free_bytes) = (
-            batch.size_limit(self.config.max_bytes),
-            self.min_free_bytes(batch),
-        );
+        let (bound, min_free_bytes) = (self.size_limit(batch), self.min_free_bytes(batch));
         if added <= removed + batch.allowed_growth() {
             Ok(())
         } else if needed > bound {

@@ -180,6 +180,27 @@ async fn full_store_rejects_only_growth() {
 }
 
 #[tokio::test]
+async fn size_limit_changes_while_the_store_is_open() {
+    for engine in [StoreEngine::Log, StoreEngine::Memory] {
+        let folder = tempfile::tempdir().unwrap();
+        let store = open(&settings(engine, folder.path()));
+        put(&*store, "a", 9999).await.unwrap();
+        store.set_max_bytes(1000);
+        let space = store.space().unwrap();
+        assert_eq!((space.bytes, space.max_bytes), (10_000, 1000));
+        assert_eq!(put(&*store, "b", 1).await.unwrap_err().kind(), "full");
+        if engine == StoreEngine::Log {
+            // The reserve is a sixteenth of the size, and does not grow as it is used.
+            let reserved = |key| store.batch(Batch::new().with_reserve().put(key, vec![7; 400]));
+            reserved("c").await.unwrap().await.unwrap();
+            assert_eq!(reserved("d").await.unwrap_err().kind(), "full");
+        }
+        store.set_max_bytes(20_000);
+        put(&*store, "b", 5000).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn nearly_full_disk_rejects_only_growth() {
     let folder = tempfile::tempdir().unwrap();
     let mut settings = settings(StoreEngine::Log, folder.path());
