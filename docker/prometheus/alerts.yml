@@ -64,6 +64,21 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space left"
+      # These also cover tenants' quotas, queues and dead-letter queues. The label `kind` says which.
+      - alert: WeidaGatewayStoreNearlyFull
+        expr: >-
+          weida_gateway_store_fill_ratio >= 0.8
+          or (weida_gateway_store_fill_ratio >= 0.5 and weida_gateway_store_full_in_seconds < 3600)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.name }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+      # A store rejects a large message before it is completely full.
+      - alert: WeidaGatewayStoreFull
+        expr: weida_gateway_store_fill_ratio >= 0.98 or increase(weida_gateway_store_errors_total{kind="full"}[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ or $labels.name \"store\" }} on {{ $labels.instance }} is full; see weida-gateway status"
       - alert: WeidaGatewayReloadRejected
         expr: weida_gateway_config_last_reload_success == 0
         labels: { severity: warning }

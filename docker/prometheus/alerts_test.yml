@@ -64,3 +64,30 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: "shards without an owner: 1; see weida-gateway cluster status" }
+  # "a" fills slowly, "b" quickly, and "c" rejects a large message.
+  - interval: 1m
+    input_series:
+      - { series: 'weida_gateway_store_fill_ratio{instance="a", kind="store", name="store"}', values: 0.7x2 0.9x2 1x2 }
+      - { series: 'weida_gateway_store_fill_ratio{instance="b", kind="queue", name="/jobs"}', values: 0.6x2 0x5 }
+      - { series: 'weida_gateway_store_full_in_seconds{instance="b", kind="queue", name="/jobs"}', values: 600x2 }
+      - { series: 'weida_gateway_store_errors_total{instance="c", kind="full"}', values: 0x5 3x2 }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: WeidaGatewayStoreNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b, kind: queue, name: /jobs }
+            exp_annotations: { summary: "/jobs on b is 60% full" }
+      - eval_time: 5m
+        alertname: WeidaGatewayStoreNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: store, name: store }
+            exp_annotations: { summary: "store on a is 90% full" }
+      - eval_time: 5m
+        alertname: WeidaGatewayStoreFull
+      - eval_time: 7m
+        alertname: WeidaGatewayStoreFull
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, kind: store, name: store }
+            exp_annotations: { summary: "store on a is full; see weida-gateway status" }
+          - exp_labels: { severity: critical, instance: c, kind: full }
+            exp_annotations: { summary: "store on c is full; see weida-gateway status" }

@@ -225,6 +225,12 @@ metrics! {
     STORE_SYNC: Histogram "store_sync_seconds" [] "Duration of store syncs.";
     STORE_BATCH_MESSAGES: Histogram "store_batch_messages" [] "Writes committed per sync.";
     STORE_BYTES: Gauge "store_bytes" [] "Bytes in the store.";
+    STORE_LIMIT_BYTES: Gauge "store_limit_bytes" ["kind", "name"]
+        "Size limit of the store, a tenant's quota, or a queue or dead-letter queue in use.";
+    STORE_FILL_RATIO: Gauge "store_fill_ratio" ["kind", "name"]
+        "Used share of the nearest limit: size, number of messages or disk space. 1 is full.";
+    STORE_FULL_IN: Gauge "store_full_in_seconds" ["kind", "name"]
+        "Time until the limit is reached at the recent rate. Absent unless usage is growing.";
     STORE_MESSAGES: Gauge "store_messages" []
         "Rows in the store: messages, sessions, subscriptions.";
     STORE_FREE_DISK_BYTES: Gauge "store_free_disk_bytes" []

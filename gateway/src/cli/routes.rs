@@ -118,7 +118,7 @@ fn line(route: &Value) -> String {
         count("delivered"),
         count("dead_lettered"),
         count("queued"),
-        super::status::stored_dead_letters(route),
+        super::status::stored_messages(route),
     )
 }
 

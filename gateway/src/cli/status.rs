@@ -5,11 +5,13 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use clap::Args;
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::{HttpError, HttpResponse};
 use super::{GlobalArgs, NOT_READY, OK, shards, terminal};
+use crate::monitor::{FillLevel, approximate_size};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -116,7 +118,7 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
     }
 }
 
-/// Replaces the routes and brokers of this gateway's shards with those of all shards, and adds
+/// Replaces the routes, brokers and stores of this gateway's shards with those of all shards, and adds
 /// their alarms. `missing_shards` lists the shards that did not respond.
 fn cover_all_shards(client: &AdminClient, status: &mut Value) {
     let count = as_array(&status["cluster"]["shards"]).len();
@@ -129,6 +131,7 @@ fn cover_all_shards(client: &AdminClient, status: &mut Value) {
         serde_json::from_str::<Value>(&response.body).ok()
     });
     let (mut routes, mut brokers, mut missing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut stores = Vec::new();
     let mut alarms = as_array(&status["alarms"]).to_vec();
     for (client, reply) in replies {
         let Some(reply) = reply else {
@@ -137,6 +140,7 @@ fn cover_all_shards(client: &AdminClient, status: &mut Value) {
         };
         routes.extend_from_slice(as_array(&reply["routes"]));
         brokers.extend_from_slice(as_array(&reply["brokers"]));
+        stores.extend_from_slice(as_array(&reply["store_usage"]));
         for alarm in as_array(&reply["alarms"]) {
             if !alarms.contains(alarm) {
                 alarms.push(alarm.clone());
@@ -145,6 +149,7 @@ fn cover_all_shards(client: &AdminClient, status: &mut Value) {
     }
     status["routes"] = shards::add_routes(routes).into();
     status["brokers"] = brokers.into();
+    status["store_usage"] = stores.into();
     status["alarms"] = alarms.into();
     status["missing_shards"] = missing.into();
 }
@@ -189,6 +194,17 @@ fn render(detail: &Value) -> String {
         let (subject, message) = (sanitize(&alarm["subject"]), sanitize(&alarm["message"]));
         line("alarm", &format!("{subject}: {message}"));
     }
+    for usage in as_array(&status["store_usage"]) {
+        let Ok(level) = FillLevel::deserialize(usage) else {
+            continue;
+        };
+        let part = match &*level.kind {
+            "store" => "total".to_owned(),
+            kind => format!("{} {}", kind.replace('_', " "), level.name),
+        };
+        let text = format!("{part}{}: {level}", shards::suffix(usage));
+        line("store", &sanitize(&text.into()));
+    }
     for listener in as_array(&status["listeners"]) {
         let (name, protocol) = (sanitize(&listener["name"]), sanitize(&listener["protocol"]));
         line(
@@ -230,7 +246,7 @@ fn render(detail: &Value) -> String {
         .filter(|(key, count)| **key != "requeued" || *count > 0)
         .map(|(key, count)| format!(", {} {count}", key.replace('_', " ")))
         .collect();
-        let stored = stored_dead_letters(route);
+        let stored = stored_messages(route);
         let rate = route["delivered_per_second"].as_f64();
         let rate = rate.filter(|rate| *rate > 0.0);
         let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1}/s"));
@@ -243,13 +259,15 @@ fn render(detail: &Value) -> String {
     out
 }
 
-/// Formats the number of stored dead letters, if there are any. Unlike the counters, it includes
-/// those from before a restart.
-pub(super) fn stored_dead_letters(route: &Value) -> String {
-    match route["dead_letters"].as_u64() {
-        None | Some(0) => String::new(),
-        Some(count) => format!(", stored dead letters {count}"),
-    }
+/// Formats the size of the spool and the number of stored dead letters, unless they are zero.
+/// Unlike the counters, they include messages from before a restart.
+pub(super) fn stored_messages(route: &Value) -> String {
+    let count = |key: &str| route[key].as_u64().filter(|count| *count > 0);
+    let parts = [
+        count("spooled_bytes").map(|bytes| format!(", spool {}", approximate_size(bytes))),
+        count("dead_letters").map(|count| format!(", stored dead letters {count}")),
+    ];
+    parts.into_iter().flatten().collect()
 }
 
 /// Formats the reason why a route is waiting, and for how long. Returns an empty string for a

@@ -92,7 +92,7 @@ pub(super) fn run_on(config: &Config, store: &StoreSettings, command: &Command) 
         snapshot.map_err(|error| terminal::fail(&open_error(store, error)))
     };
     match command {
-        Command::Status { json } => Ok(status(&store.path, &open()?, *json)),
+        Command::Status { json } => Ok(status(store, &open()?, *json)),
         Command::Verify => verify(&open()?, FAILED),
         Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
         Command::Repair { start_empty, .. } => repair(config, *start_empty),
@@ -108,7 +108,7 @@ pub(super) fn run_on(config: &Config, store: &StoreSettings, command: &Command) 
     }
 }
 
-fn status(folder: &Path, snapshot: &Snapshot, as_json: bool) -> u8 {
+fn status(store: &StoreSettings, snapshot: &Snapshot, as_json: bool) -> u8 {
     let usage = snapshot.reader.usage();
     let rows = |table: u8| {
         let summary = snapshot.reader.summarize(&[table], Some(&[table + 1]));
@@ -117,12 +117,13 @@ fn status(folder: &Path, snapshot: &Snapshot, as_json: bool) -> u8 {
     let totals = [
         ("disk_bytes", "bytes on disk", snapshot.disk_bytes),
         ("bytes", "bytes of data", usage.bytes),
+        ("max_bytes", "limit for data", store.max_bytes),
         ("records", "records", usage.rows),
     ];
     let tables = TABLES.map(|(key, label, table)| (key, label, rows(table)));
     let lost = ("lost_records", "lost to damage", usage.lost_records);
     let fields = totals.into_iter().chain(tables).chain([lost]);
-    let path = folder.display().to_string();
+    let path = store.path.display().to_string();
     if as_json {
         let mut object = json!({ "path": path });
         fields.for_each(|(key, _, value)| object[key] = value.into());

@@ -88,6 +88,7 @@ impl Alarms {
         now: Instant,
     ) {
         let mut current = topology_alarms(state, stuck, now);
+        current.extend(state.sample_fill_levels(now));
         let components = state.components();
         let incidents = components
             .iter()

@@ -8,8 +8,8 @@ use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::counter::ConstCounter;
 use weida_bridge::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
 
-use super::GatewayState;
 use super::route_metrics::RouteMetrics;
+use super::{FillLevel, GatewayState};
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::ProcessMetrics;
 
@@ -94,7 +94,27 @@ impl Collector for StateMetrics {
         for (result, count) in state.shared.tracer.load().counts() {
             ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
         }
+        encode_fill_levels(&state.gather(GatewayState::fill_levels), &mut encoder)?;
         let membership = state.membership();
         membership.map_or(Ok(()), |membership| membership.encode(&mut encoder))
     }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+fn encode_fill_levels(levels: &[FillLevel], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let mut encode = |metric: metrics::Metric, read: fn(&FillLevel) -> Option<f64>| {
+        let mut family = metric.describe(encoder)?;
+        for level in levels {
+            let Some(value) = read(level) else { continue };
+            let mut labels = Vec::from_iter(level.shard.map(|index| ("shard", index.to_string())));
+            labels.extend([("kind", level.kind.clone()), ("name", level.name.clone())]);
+            family.encode_family(&labels)?.encode_gauge(&value)?;
+        }
+        Ok::<_, fmt::Error>(())
+    };
+    encode(metrics::STORE_LIMIT_BYTES, |level| {
+        Some(level.max_bytes as f64)
+    })?;
+    encode(metrics::STORE_FILL_RATIO, |level| Some(level.fill_ratio))?;
+    encode(metrics::STORE_FULL_IN, |level| level.full_in_seconds)
 }

@@ -16,6 +16,7 @@ use weida_bridge::{Counters, RouteId};
 
 use super::GatewayState;
 use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
+use super::fill::FillTrends;
 use super::history::{HistoryRange, TrafficHistory, TrafficSeries};
 
 /// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
@@ -80,6 +81,7 @@ pub struct Monitor {
     routes: Mutex<HashMap<RouteId, RouteSample>>,
     brokers: Mutex<HashMap<Arc<str>, BrokerSample>>,
     alarms: Mutex<Alarms>,
+    pub(super) fill_trends: Mutex<FillTrends>,
 }
 
 impl Monitor {

@@ -1,6 +1,6 @@
 //! Recovers route data from the store at startup, and hands each route its storage.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,6 +133,24 @@ impl Persistence {
 
     pub(crate) fn store(&self) -> &dyn Store {
         &*self.store
+    }
+
+    /// Returns the size of all replay histories, in bytes.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        let routes = self.routes.lock();
+        routes
+            .histories
+            .values()
+            .map(|history| history.stored_bytes())
+            .sum()
+    }
+
+    /// Returns the [usage](TenantQuota::usage) of each tenant's quota, sorted by tenant.
+    pub(crate) fn quota_usage(&self) -> BTreeMap<&str, (u64, u64)> {
+        let quotas = self.quotas.iter();
+        quotas
+            .map(|(name, quota)| (&**name, quota.usage()))
+            .collect()
     }
 
     /// Keeps the store informed of jumps of the system clock. Never returns.

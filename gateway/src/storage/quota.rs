@@ -89,6 +89,16 @@ impl TenantQuota {
         self.members.lock().retain(|(hash, _)| *hash != route);
     }
 
+    /// Returns the bytes of the spools and dead letters, and the limit.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        let members = self.members.lock();
+        let sizes = members.iter().filter_map(|(_, member)| match member {
+            QuotaMember::History(_) => None,
+            QuotaMember::Spool(_) | QuotaMember::DeadLetters(_) => member.stored_bytes(),
+        });
+        (sizes.sum(), self.max_bytes)
+    }
+
     /// Returns the tracker of writes that this quota rejected.
     pub(crate) const fn shortage(&self) -> &SpaceShortage {
         &self.shortage

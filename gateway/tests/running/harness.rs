@@ -261,9 +261,11 @@ impl MqttStream {
         // A resent PUBLISH may have the DUP flag.
         assert_eq!(head[0] & !0x08, kind);
         let mut length = usize::from(head[1] & 0x7F);
-        if head[1] > 0x7F {
+        let mut shift = 0;
+        while head[1] > 0x7F {
             self.0.read_exact(&mut head[1..]).unwrap();
-            length += usize::from(head[1]) << 7;
+            shift += 7;
+            length += usize::from(head[1] & 0x7F) << shift;
         }
         let mut body = vec![0; length];
         self.0.read_exact(&mut body).unwrap();

@@ -3,6 +3,7 @@
 
 mod brokers;
 mod clients;
+mod fill;
 mod harness;
 mod http;
 mod logs;

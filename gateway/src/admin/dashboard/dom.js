@@ -118,6 +118,12 @@ export function bytes(value) {
   return `${scaled < 10 && unit > 0 ? scaled.toFixed(1) : Math.round(scaled)} ${units[unit]}`;
 }
 
+export const percent = (ratio) => `${Math.round(ratio * 100)} %`;
+
+/** Formats an entry of the status's `store_usage`. */
+export const fullness = ({ fill_ratio: ratio, full_in_seconds: seconds }) =>
+  `${percent(ratio)} full${seconds == null ? "" : `, full in ${time(seconds)}`}`;
+
 export function time(seconds) {
   if (seconds === null || seconds === undefined) return "–";
   if (seconds < 1) return `${Number((seconds * 1000).toPrecision(2))} ms`;

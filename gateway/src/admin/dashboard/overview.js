@@ -1,11 +1,11 @@
 // The overview: problems, totals, routes, throughput and drops.
 
-import { h, compact, bytes, count, rate, time } from "./dom.js";
+import { h, compact, bytes, count, percent, rate, time } from "./dom.js";
 import { bar, legend, mirroredChart, chartPoints, sparkline } from "./chart.js";
 import { routesPanel } from "./flow.js";
 import { problemsPanel } from "./problems.js";
 import { paged, routeLink } from "./widgets.js";
-import { ratesByProtocol, store, droppedTotal, protocolName, routes, sum } from "./store.js";
+import { ratesByProtocol, store, droppedTotal, fillLevel, protocolName, routes, sum } from "./store.js";
 
 const DROPS_PER_PAGE = 7;
 
@@ -35,7 +35,19 @@ const card = (name, value, unit, detail, line) =>
     ),
   );
 
+function storeCard(level) {
+  const { fill_ratio: ratio, full_in_seconds: seconds } = level;
+  const size =
+    level.limit === "store.max_bytes"
+      ? `${bytes(level.bytes)} of ${bytes(level.max_bytes)}`
+      : `${bytes(level.bytes)}, limited by the disk`;
+  const meter = { value: ratio, low: 0.8, high: 0.95, optimum: 0, "aria-label": "Store usage" };
+  const forecast = seconds != null && `· full in ${time(seconds)}`;
+  return card("Store", percent(ratio), forecast, size, h("meter", meter));
+}
+
 function cards() {
+  const level = fillLevel("store");
   const all = routes();
   const [received, delivered, dropped] = ["received", "delivered", "dropped"].map(total);
   const minute = [...store.histories.values()]
@@ -77,6 +89,7 @@ function cards() {
       "",
       deadLetters > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none",
     ),
+    level && storeCard(level),
   );
 }
 

@@ -1,10 +1,10 @@
 // The table of all routes, and the page of one route.
 
 import { chartPoints, mirroredChart } from "./chart.js";
-import { h, bytes, compact, count, humanize, rate, time } from "./dom.js";
+import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.js";
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
 import { routeProblem } from "./problems.js";
-import { condition, droppedTotal, isProblem, routes, store } from "./store.js";
+import { condition, droppedTotal, fillLevel, isProblem, routes, store } from "./store.js";
 import { publishPanel, tapPanel } from "./tap.js";
 import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
 
@@ -160,6 +160,10 @@ function traffic(route, width, unit) {
       ["p99 latency", time(route.latency_p99_seconds)],
       ["Oldest pending message", pending(route) > 0 ? time(route.oldest_age_seconds) : "none"],
       ["Spooled to disk", bytes(route.spooled_bytes)],
+      ...[
+        ["Store", route.spooled_bytes > 0 && fillLevel("store")],
+        ["Dead-letter queue", fillLevel("dead_letters", route.name)],
+      ].flatMap(([title, level]) => (level ? [[title, fullness(level)]] : [])),
       ["Circuit breaker", humanize(route.breaker)],
       ["Reconnects", count(route.redials)],
       ["Delivery guarantee", route.delivery],

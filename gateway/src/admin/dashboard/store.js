@@ -92,12 +92,12 @@ const loadTopology = async () =>
 async function loadShard(status) {
   try {
     if (!status.cluster.shards[shard].owner) throw new Error(`Shard ${shard} has no owner.`);
-    const [{ routes, brokers, alarms }, topology] = await Promise.all([
+    const [{ routes, brokers, alarms, store_usage }, topology] = await Promise.all([
       request("/api/v1/status"),
       loadTopology(),
     ]);
     const all = [...status.alarms, ...alarms].map((alarm) => [alarm.code + alarm.subject, alarm]);
-    Object.assign(status, { routes, brokers, alarms: [...new Map(all).values()] });
+    Object.assign(status, { routes, brokers, store_usage, alarms: [...new Map(all).values()] });
     store.shardProblem = null;
     return topology;
   } catch (error) {
@@ -230,6 +230,12 @@ export const condition = (route) =>
     : route.state;
 export const severity = (route) => SEVERITY[condition(route)] ?? 0;
 export const isProblem = (route) => severity(route) > 0;
+
+/** Returns how full the store is, or a part of it. Undefined if it is not in use. */
+export const fillLevel = (kind, name = "store") =>
+  store.status.store_usage.find(
+    (level) => level.kind === kind && level.name === name && (level.shard ?? null) === shard,
+  );
 
 /** Sums a series by protocol: the source's for received, the destination's for delivered. */
 export function ratesByProtocol(histories, name) {

@@ -24,8 +24,8 @@ use crate::admin::problem::Problem;
 use crate::config::settings::{Change, Setting};
 use crate::config::{DefaultKey, defaults, load_text, needs_restart};
 use crate::monitor::{
-    Alarm, ClusterView, Command, CommandError, DiagnosticSchema, GatewayState, RaisedAlarm,
-    ReloadResult,
+    Alarm, ClusterView, Command, CommandError, DiagnosticSchema, FillLevel, GatewayState,
+    RaisedAlarm, ReloadResult,
 };
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
@@ -64,6 +64,8 @@ pub(crate) struct Status {
     memory_bytes: Option<u64>,
     /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
     memory_pressure: u8,
+    /// How full the store is, followed by its parts that have their own limits.
+    store_usage: Vec<FillLevel>,
     /// The gateway's place in its cluster, if it is in one.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<ClusterView>,
@@ -105,6 +107,7 @@ impl Status {
             recent_alarms,
             memory_bytes: resident_bytes(),
             memory_pressure: state.pressure() as u8,
+            store_usage: state.gather(GatewayState::fill_levels),
             cluster: state.cluster(),
             listeners: state
                 .listener_addresses()
