@@ -48,6 +48,7 @@ export function connections() {
             "Protocol",
             (broker) => [protocolName(broker.protocol), broker.version && ` (${broker.version})`],
           ],
+          ["Address", (broker) => broker.address && code(broker.address)],
           ["State", (broker) => stateLabel(brokerIcon(broker.state), brokerState(broker.state))],
           ["Time in state", (broker) => time(broker.for_seconds)],
           ["Reason", (broker) => broker.reason, "text"],
