@@ -60,7 +60,7 @@ pub use self::spec::{
     ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses,
     RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
 };
-pub use self::stats::{DeliveryReports, LoopKind, RouteStats};
+pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
 #[cfg(feature = "cluster")]
 use crate::cluster::{LogSpec, ReplicatedLog};
 use crate::config::{Config, Diagnostics};

@@ -101,7 +101,12 @@ fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }
     let lines = routes.iter().map(|route| terminal::out(line(route)));
-    Ok(lines.max().unwrap_or(OK))
+    let code = lines.max().unwrap_or(OK);
+    routes
+        .iter()
+        .filter_map(super::status::unmatched_hint)
+        .for_each(terminal::note);
+    Ok(code)
 }
 
 fn line(route: &Value) -> String {

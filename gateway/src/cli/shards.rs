@@ -183,6 +183,12 @@ fn add(first: Value, second: Value) -> Value {
         let ours = fields.entry(&key).or_insert(Value::Null);
         let floats = ours.as_f64().zip(theirs.as_f64());
         *ours = match (ours.take(), theirs, floats) {
+            // A route has matched nothing only if that is so on every shard.
+            (ours, theirs, _) if key == "unmatched" => {
+                let topics = |hint: &Value| as_array(&hint["similar_topics"]).len();
+                let is_theirs = theirs.is_null() || !ours.is_null() && topics(&ours) == 0;
+                if is_theirs { theirs } else { ours }
+            }
             (Value::Null, theirs, _) if key != "reason" => theirs,
             (ours, theirs, _) if key == "dropped" => add(ours, theirs),
             (Value::Array(ours), Value::Array(theirs), _) if key == "copies_dropped" => {

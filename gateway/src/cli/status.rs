@@ -255,6 +255,7 @@ fn render(detail: &Value) -> String {
             "route",
             &format!("{name} {state}{reason}{counts}, dropped {dropped}{stored}{rate}"),
         );
+        line("hint", &unmatched_hint(route).unwrap_or_default());
     }
     out
 }
@@ -268,6 +269,18 @@ pub(super) fn stored_messages(route: &Value) -> String {
         count("dead_letters").map(|count| format!(", stored dead letters {count}")),
     ];
     parts.into_iter().flatten().collect()
+}
+
+/// Formats the hint for a route that has matched nothing.
+pub(super) fn unmatched_hint(route: &Value) -> Option<String> {
+    let (name, hint) = (sanitize(&route["name"]), &route["unmatched"]);
+    let topics = as_array(&hint["similar_topics"]).iter();
+    let similar = match &*Vec::from_iter(topics.map(sanitize)).join("`, `") {
+        "" => String::new(),
+        topics => format!("; similar topics seen: `{topics}`"),
+    };
+    let message = sanitize(hint.get("message")?);
+    Some(format!("route {name} {message}{similar}"))
 }
 
 /// Formats the reason why a route is waiting, and for how long. Returns an empty string for a

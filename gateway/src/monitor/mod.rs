@@ -18,6 +18,7 @@ mod route_metrics;
 mod samples;
 mod sessions;
 mod shards;
+mod unmatched;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -60,6 +61,7 @@ pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
 pub use self::samples::{LastError, Monitor, TrafficRate};
 pub use self::sessions::SessionInfo;
+pub(crate) use self::unmatched::Unmatched;
 
 /// How long the event loop counts as alive after its last tick.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -200,6 +202,7 @@ impl GatewayState {
     /// Replaces the routes, at startup and after a reload.
     pub fn set_routes(&self, routes: Vec<Arc<RouteHandle>>) {
         self.routes.store(Arc::new(routes));
+        self.sample_topics(Instant::now());
     }
 
     /// Returns the results of reloads, and the active configuration.

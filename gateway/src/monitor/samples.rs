@@ -18,6 +18,7 @@ use super::GatewayState;
 use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
 use super::fill::FillTrends;
 use super::history::{HistoryRange, TrafficHistory, TrafficSeries};
+use super::unmatched::MatchWatches;
 
 /// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
 const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
@@ -82,6 +83,7 @@ pub struct Monitor {
     brokers: Mutex<HashMap<Arc<str>, BrokerSample>>,
     alarms: Mutex<Alarms>,
     pub(super) fill_trends: Mutex<FillTrends>,
+    pub(super) watches: Mutex<MatchWatches>,
 }
 
 impl Monitor {
@@ -224,6 +226,7 @@ impl Monitor {
             state.events().push("rates", entries);
         }
         self.sample_brokers(state);
+        state.sample_topics(now);
         self.alarms.lock().evaluate(state, &stuck, now);
     }
 

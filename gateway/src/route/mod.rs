@@ -182,6 +182,7 @@ struct RuleFilter {
     route_tracer: RouteTracer,
     route: Arc<Route>,
     taps: Arc<RouteTaps>,
+    stats: Arc<RouteStats>,
 }
 
 impl RuleFilter {
@@ -243,6 +244,7 @@ impl RouteFilter for RuleFilter {
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
+        self.stats.received_topics.offer(envelope.topic.as_str());
         let span = self.route_tracer.start_spans(envelope);
         self.taps.observe(&self.route, envelope, span)
     }
@@ -323,6 +325,7 @@ impl RouteHandle {
             route_tracer,
             route: Arc::new(config.route.clone()),
             taps: Arc::clone(&shared.taps),
+            stats: Arc::clone(&shared.stats),
         }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {

@@ -15,3 +15,4 @@ mod secrets;
 mod standalone;
 mod storage;
 mod store_commands;
+mod unmatched;

@@ -1,7 +1,8 @@
 //! Counters of a route that its engine does not keep.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use crate::metrics::{RefusedCause, ReportLossCause};
@@ -40,6 +41,11 @@ pub struct RouteStats {
     rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
     reports: DeliveryReports,
+    /// Samples the topics of the route's messages.
+    pub received_topics: TopicSampler,
+    /// Samples the topics that match no route of the route's listener. A listener uses the sampler
+    /// of one of its routes.
+    pub unrouted_topics: TopicSampler,
 }
 
 impl RouteStats {
@@ -94,6 +100,46 @@ impl RouteStats {
     }
 }
 
+/// Collects a few topics, so that the gateway can suggest them for a route that matches nothing.
+///
+/// It collects nothing until [`take`](Self::take) gives it a budget. Without a budget, a topic
+/// costs one relaxed load.
+#[derive(Debug, Default)]
+pub struct TopicSampler {
+    budget: AtomicUsize,
+    topics: Mutex<Vec<Box<str>>>,
+}
+
+impl TopicSampler {
+    /// Longer topics are ignored.
+    pub const MAX_TOPIC_BYTES: usize = 256;
+
+    /// Keeps `topic` if there is budget left.
+    #[inline]
+    pub fn offer(&self, topic: &str) {
+        if self.budget.load(Relaxed) > 0 {
+            self.keep(topic);
+        }
+    }
+
+    #[cold]
+    fn keep(&self, topic: &str) {
+        let spend = |budget: usize| budget.checked_sub(1);
+        if topic.len() <= Self::MAX_TOPIC_BYTES
+            && self.budget.fetch_update(Relaxed, Relaxed, spend).is_ok()
+        {
+            self.topics.lock().push(topic.into());
+        }
+    }
+
+    /// Returns the collected topics, and collects up to `budget` new ones.
+    pub fn take(&self, budget: usize) -> Vec<Box<str>> {
+        let topics = std::mem::take(&mut *self.topics.lock());
+        self.budget.store(budget, Relaxed);
+        topics
+    }
+}
+
 /// Tracks the delivery reports that a route sends to its senders. This state is kept across
 /// reloads, which replace the route's sources.
 #[derive(Debug, Default)]
@@ -127,5 +173,21 @@ impl DeliveryReports {
     /// Counts a report that was not sent.
     pub fn count_lost(&self, cause: ReportLossCause) {
         self.lost[cause as usize].fetch_add(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sampler_keeps_only_short_topics_within_its_budget() {
+        let sampler = TopicSampler::default();
+        sampler.offer("unwanted");
+        assert!(sampler.take(2).is_empty());
+        for topic in [&*"x".repeat(257), "a", "b", "c"] {
+            sampler.offer(topic);
+        }
+        assert_eq!(sampler.take(0).concat(), "ab");
     }
 }

@@ -441,6 +441,7 @@ fn sources(
         Ok(RouteSource {
             config: config.clone(),
             handle,
+            stats: cx.routes.stats(id),
         })
     });
     sources.collect()

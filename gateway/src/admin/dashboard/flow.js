@@ -12,6 +12,7 @@ import {
   severity,
   store,
   sum,
+  unmatchedHint,
 } from "./store.js";
 import {
   brokerIcon,
@@ -121,7 +122,9 @@ function routeLine(route) {
   const text =
     route.state === "flowing" && route.delivered_per_second > 0
       ? `${rate(route.delivered_per_second)} msg/s`
-      : route.state;
+      : route.unmatched
+        ? "no match yet"
+        : route.state;
   const label = (side) => endName(route.definition[side]).replace(/^[a-z+]+:\/\/[^/]+/, "");
   return h(
     "div",
@@ -133,7 +136,9 @@ function routeLine(route) {
         class: "route",
         href: routeUrl(route.name),
         "data-route": route.name,
-        title: [route.name, state, route.reason].filter(Boolean).join(": "),
+        title: [route.name, state, route.reason, route.unmatched && unmatchedHint(route)]
+          .filter(Boolean)
+          .join(": "),
       },
       stateIcon(state),
       h("strong", {}, route.name),

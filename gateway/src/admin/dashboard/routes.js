@@ -4,7 +4,7 @@ import { chartPoints, mirroredChart } from "./chart.js";
 import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.js";
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
 import { routeProblem } from "./problems.js";
-import { condition, droppedTotal, fillLevel, isProblem, routes, store } from "./store.js";
+import { condition, droppedTotal, fillLevel, isProblem, routes, store, unmatchedHint } from "./store.js";
 import { publishPanel, tapPanel } from "./tap.js";
 import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
 
@@ -108,6 +108,7 @@ function summary(route) {
       h("div", { class: "choices" }, deadLetters, toggle),
     ),
     reason && !error?.message.includes(reason) && h("p", { class: "reason" }, reason, since),
+    route.unmatched && h("p", { class: "reason" }, "This route ", unmatchedHint(route)),
     routeDiagram([route]),
     h(
       "dl",

@@ -231,6 +231,11 @@ export const condition = (route) =>
 export const severity = (route) => SEVERITY[condition(route)] ?? 0;
 export const isProblem = (route) => severity(route) > 0;
 
+/** Describes a route that has matched nothing. */
+export const unmatchedHint = ({ unmatched: { message, similar_topics: topics } }) =>
+  message.replaceAll("`", '"') +
+  (topics.length > 0 ? `. Similar topics seen: "${topics.join('", "')}"` : "");
+
 /** Returns how full the store is, or a part of it. Undefined if it is not in use. */
 export const fillLevel = (kind, name = "store") =>
   store.status.store_usage.find(

@@ -19,7 +19,7 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::monitor::{GatewayState, LastError};
+use crate::monitor::{GatewayState, LastError, Unmatched};
 use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
@@ -51,6 +51,8 @@ pub(crate) struct RouteView {
     waiting_seconds: Option<f64>,
     /// The error that is delaying messages, or that caused a drop in the last minute.
     last_error: Option<LastError>,
+    /// Set while a healthy route has matched no message.
+    unmatched: Option<Unmatched>,
     /// The kinds of message loss that the route's `loss` key permits.
     loss: Vec<String>,
     /// Messages received from the source.
@@ -180,6 +182,7 @@ impl RouteView {
             waiting_seconds: status
                 .since
                 .map(|since| now.saturating_duration_since(since).as_secs_f64()),
+            unmatched: state.unmatched(route, now),
             received: counters.received,
             delivered: counters.delivered,
             filtered: counters.filtered,

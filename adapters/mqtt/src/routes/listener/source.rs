@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
+use weida_bridge::adapter::RouteStats;
 use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
 use self::route_input::{ClientMessage, RouteInput};
@@ -42,6 +43,7 @@ pub(crate) struct RouteSource {
     pub(crate) config: IngressRoute,
     /// Forked for each connection that uses the route.
     pub(crate) handle: SourceHandle,
+    pub(crate) stats: Arc<RouteStats>,
 }
 
 /// The routes that start at one listener.
@@ -182,9 +184,9 @@ impl SessionIngress {
         now: Instant,
         mut visit: impl FnMut(&mut RouteInput, ClientMessage<'_>) -> Option<PublishVerdict>,
     ) {
-        if self.routes.routes.is_empty() {
+        let Some(first) = self.routes.routes.first() else {
             return;
-        }
+        };
         let name = publish.topic.as_bytes();
         let last = self
             .inputs
@@ -201,7 +203,7 @@ impl SessionIngress {
                 inputs.matches.extend(table.iter().map(|(_, index)| *index));
             });
             if !matched {
-                return;
+                return first.stats.unrouted_topics.offer(publish.topic.as_str());
             }
             if let Some(inputs) = self
                 .inputs
