@@ -9,9 +9,9 @@ use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
 use super::store::{self, fail, progress};
-use super::{GlobalArgs, OK, config_input, terminal};
+use super::{GlobalArgs, OK, terminal};
 use crate::cluster::Cluster;
-use crate::config::{StoreSettings, load, shard_folders};
+use crate::config::{StoreSettings, shard_folders};
 use crate::storage::log::FolderError;
 
 #[derive(Debug, Args)]
@@ -70,10 +70,12 @@ fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, u8> {
     }
 }
 
-/// Loads the configuration for a command that opens the local copies.
+/// Loads the configuration for a command that opens the local copies. It needs the secrets of the
+/// cluster's broker, and of no other.
 fn load_cluster(global: &GlobalArgs) -> Result<Cluster, u8> {
-    let input = config_input(global.file());
-    let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
+    let broker = format!("broker.{}.", broker.unwrap_or_default());
+    let config = global.load(&[&broker, "identity."])?;
     store::check_user(&config)?;
     let cluster = Cluster::new(config.into());
     cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))
@@ -106,14 +108,18 @@ fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<u8, u8> {
 }
 
 /// Runs the `store` command on the cluster's store, or on this gateway's copies of it.
-pub(super) fn run_store(cluster: &Cluster, command: &store::Command) -> Result<u8, u8> {
+pub(super) fn run_store(
+    global: &GlobalArgs,
+    cluster: &Cluster,
+    command: &store::Command,
+) -> Result<u8, u8> {
     let config = &cluster.config;
     match command {
         store::Command::Repair { .. } | store::Command::Restore { .. } => Err(terminal::fail_with(
             "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
              backup, run `weida-gateway cluster import FOLDER --replace`",
         )),
-        store::Command::Backup { folder } => back_up_shards(cluster, folder),
+        store::Command::Backup { folder } => back_up_shards(&load_cluster(global)?, folder),
         _ if config.has_several_shards() => {
             let copies = shard_folders(&config.store.path);
             if copies.is_empty() {

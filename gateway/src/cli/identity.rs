@@ -82,7 +82,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             (identity, None)
         }
         None => {
-            let (config, _warnings) = global.load()?;
+            let config = global.load(&["identity."])?;
             (config.settings.identity.clone(), Some(config))
         }
     };

@@ -39,10 +39,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use weida_bridge::config::Diagnostics;
 
 use crate::config::{
-    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, load, parse_log_filter,
+    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, load_offline, parse_log_filter,
 };
 use crate::registry;
 use crate::telemetry::logging;
@@ -253,9 +252,11 @@ impl GlobalArgs {
         Ok(())
     }
 
-    /// Loads the configuration and returns it with its warnings.
-    fn load(&self) -> Result<(Config, Diagnostics), u8> {
-        load(&config_input(self.file())).map_err(|errors| terminal::invalid(&errors))
+    /// Loads the configuration without the secrets and files that a command does not use. See
+    /// [`load_offline`].
+    fn load(&self, needed: &[&str]) -> Result<Config, u8> {
+        let input = config_input(self.running_config_file());
+        load_offline(&input, needed).map_err(|errors| terminal::invalid(&errors))
     }
 }
 

@@ -137,10 +137,10 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
     if !arguments.is_offline() {
         terminal::note(format!(
             "no gateway is running; testing {}",
-            global.file().display()
+            global.running_config_file().display()
         ));
     }
-    let (config, _warnings) = global.load()?;
+    let config = global.load(&[".protobuf.", ".lookup."])?;
     if let Some(file) = &arguments.file {
         return run_file(&config, file);
     }

@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
-use super::{FAILED, GlobalArgs, OK, config_input, terminal};
-use crate::config::{Config, StoreEngine, StoreSettings, load};
+use super::{FAILED, GlobalArgs, OK, terminal};
+use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::DataDir;
 use crate::storage::log::tools::{self, Findings, Snapshot};
@@ -72,8 +72,7 @@ pub(super) enum Command {
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    let input = config_input(global.running_config_file());
-    let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    let config = global.load(&[])?;
     if config.store.engine == StoreEngine::Memory {
         return Err(terminal::fail_with(
             "the store has no files, because `store.engine` is \"memory\"",
@@ -81,7 +80,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     }
     #[cfg(feature = "cluster")]
     if let Some(cluster) = crate::cluster::Cluster::new(config.clone().into()) {
-        return super::cluster_command::run_store(&cluster, &arguments.command);
+        return super::cluster_command::run_store(global, &cluster, &arguments.command);
     }
     run_on(&config, &config.store, &arguments.command)
 }

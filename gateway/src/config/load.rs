@@ -30,6 +30,11 @@ const MAX_FILE_BYTES: u64 = MIB;
 /// Maximum number of files in `conf.d`.
 const MAX_FILES: usize = 256;
 
+/// The errors about secrets, certificates, other files and the size of the machine.
+const MACHINE_CODES: [&str; 10] = [
+    "E012", "E013", "E025", "E026", "E027", "E046", "E052", "E060", "E070", "E071",
+];
+
 const TABLES: [&str; 7] = [
     "gateway",
     "admin",
@@ -126,6 +131,35 @@ pub fn load_text(input: &ConfigInput, text: String) -> Result<(Config, Diagnosti
     load_from(input, Some(text))
 }
 
+/// Like [`load`], for a command that does not run the gateway. Secrets, certificates and other
+/// files may be missing or unreadable, and the machine may be too small, unless the key's path
+/// contains one of `needed`. The brokers and listeners that lack something have no component.
+///
+/// # Errors
+///
+/// Returns the other errors.
+pub fn load_offline(input: &ConfigInput, needed: &[&str]) -> Result<Config, Diagnostics> {
+    let mut out = Diagnostics::default();
+    let files = read_files(input, None, &mut out);
+    let root = merge(input, &files, &mut out);
+    if out.iter().any(is_unreadable) {
+        return Err(out);
+    }
+    let config = build(&root, input, files, &mut out);
+    out.retain(|entry| {
+        !MACHINE_CODES.contains(&entry.code) || needed.iter().any(|key| entry.path.contains(key))
+    });
+    match out.has_errors() {
+        true => Err(out),
+        false => Ok(config),
+    }
+}
+
+/// Checking an unreadable document would only report the lost keys as missing.
+fn is_unreadable(entry: &Diagnostic) -> bool {
+    matches!(entry.code, "E001" | "E002")
+}
+
 fn load_from(
     input: &ConfigInput,
     text: Option<String>,
@@ -148,8 +182,6 @@ pub fn load_files(
     mut out: Diagnostics,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
     let root = merge(input, &files, &mut out);
-    // Checking an unreadable document would only report the lost keys as missing.
-    let is_unreadable = |entry: &Diagnostic| matches!(entry.code, "E001" | "E002");
     if out.iter().any(is_unreadable) {
         return Err(out);
     }

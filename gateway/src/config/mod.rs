@@ -39,7 +39,7 @@ pub use self::cluster_table::{ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_f
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
-    credential_files, load, load_files, load_text,
+    credential_files, load, load_files, load_offline, load_text,
 };
 #[cfg(feature = "cluster")]
 pub use self::placement::Placement;

@@ -174,3 +174,32 @@ fn deleted_store_is_an_alarm_while_running_and_at_the_next_start() {
     assert_eq!(gateway.metric("store_errors_total{kind=\"missing\"}"), 0.0);
     assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
 }
+
+#[test]
+fn offline_commands_need_no_secrets_or_certificates() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stop();
+    let secrets = "username = 'u'\npassword_env = 'WEIDA_TEST_UNSET'\n\
+                   tls = { cert_file = 'no.crt', key_file = 'no.key' }\nurl = 'mqtts:";
+    gateway.edit("url = 'mqtt:", secrets);
+    gateway.edit("[gateway]", "admin.token_file = 'no.token'\n[gateway]");
+    assert!(failure_of(&gateway, "check").contains("WEIDA_TEST_UNSET"));
+    assert_eq!(status(&gateway)["spooled"], MESSAGES);
+    for command in [
+        "store verify",
+        "store backup copy",
+        "store restore copy",
+        "store repair",
+        "identity show",
+        "routes test out --topic t",
+    ] {
+        gateway.stdout_of(command);
+    }
+
+    let protobuf = "protobuf = { descriptor_file = 'no.pb', read = 'a.B' }\nname = 'out'";
+    gateway.edit("name = 'out'", protobuf);
+    assert!(failure_of(&gateway, "routes test out --topic t").contains("no.pb"));
+    // A mistake in the file could select the wrong store.
+    gateway.edit("store.min_free_disk", "stor.min_free_disk");
+    assert!(failure_of(&gateway, "store status").contains("E003"));
+}

@@ -296,6 +296,16 @@ impl Diagnostics {
         }
     }
 
+    /// Removes the diagnostics for which `keep` returns false.
+    pub fn retain(&mut self, keep: impl Fn(&Diagnostic) -> bool) {
+        for entry in self.entries.extract_if(.., |entry| !keep(entry)) {
+            match entry.severity {
+                Severity::Error => self.errors -= 1,
+                Severity::Warning => self.warnings -= 1,
+            }
+        }
+    }
+
     /// Returns the diagnostics, at most 1000.
     #[must_use]
     pub fn entries(&self) -> &[Diagnostic] {
