@@ -603,3 +603,29 @@ async fn failing_log_output_does_not_stop_the_gateway() {
     assert_eq!(status(admin, "--ready").await, Some(0));
     assert_eq!(gateway.stop().await.code(), Some(0));
 }
+
+#[tokio::test]
+async fn commands_find_the_demo_from_its_working_directory_and_its_data_directory() {
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("weida-gateway-data");
+    let mut gateway = Gateway::start(&quickstart(&data, &["--json", "--demo"]));
+    gateway.json().await;
+    for directory in [folder.path(), &data] {
+        for command in [
+            "status",
+            "routes list",
+            "store status",
+            "identity show",
+            "reload",
+        ] {
+            let output = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
+                .args(command.split(' '))
+                .env_remove("WEIDA_GATEWAY_CONFIG")
+                .current_dir(directory)
+                .output();
+            let output = output.await.unwrap();
+            assert!(output.status.success(), "{command}: {output:?}");
+        }
+    }
+    assert!(gateway.stop().await.success());
+}

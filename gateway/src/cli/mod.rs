@@ -35,13 +35,15 @@ mod tap_record;
 mod terminal;
 mod version;
 
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 use crate::config::{
-    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, load_offline, parse_log_filter,
+    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, admin_location, load_offline,
+    parse_log_filter,
 };
 use crate::registry;
 use crate::telemetry::logging;
@@ -65,6 +67,8 @@ pub const NOT_READY: u8 = 8;
 const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
 /// The data directory of the packages and the container image.
 const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
+/// The default data directory of `quickstart`.
+const QUICKSTART_DATA_DIR: &str = "weida-gateway-data";
 /// The environment variable that holds the name of the container image.
 const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
 
@@ -87,6 +91,7 @@ struct Arguments {
 #[derive(Debug, Clone, Args)]
 struct GlobalArgs {
     /// Configuration file. Default: `./gateway.toml`, or else `/etc/weida-gateway/gateway.toml`.
+    /// All commands except `run` also find the file of `quickstart` in `./weida-gateway-data`.
     #[arg(
         long,
         short,
@@ -210,17 +215,28 @@ fn config_input(file: PathBuf) -> ConfigInput {
     ConfigInput::from_process(file, registry::adapters())
 }
 
+/// Returns whether the admin socket of the configuration in `file` accepts a connection.
+fn is_running(file: &Path) -> bool {
+    let socket = || admin_location(&config_input(file.to_owned())).socket;
+    file.exists() && socket().is_some_and(|socket| UnixStream::connect(socket).is_ok())
+}
+
 impl GlobalArgs {
     /// Returns the configuration file.
     fn file(&self) -> PathBuf {
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])
     }
 
-    /// Returns the configuration file of a running gateway. Also checks the file that `quickstart`
-    /// generates inside a container.
+    /// Returns the configuration file of a running gateway. Also checks the files that `quickstart`
+    /// generates below the working directory and inside a container.
     fn running_config_file(&self) -> PathBuf {
-        let generated = Path::new(IMAGE_DATA_DIR).join(DEFAULT_FILE);
-        self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), generated])
+        let [demo, image] = [QUICKSTART_DATA_DIR, IMAGE_DATA_DIR]
+            .map(|folder| Path::new(folder).join(DEFAULT_FILE));
+        let mut files = vec![DEFAULT_FILE.into(), SYSTEM_FILE.into(), image];
+        // A demo that has ended must not hide the installed gateway.
+        let position = if is_running(&demo) { 1 } else { files.len() };
+        files.insert(position, demo);
+        self.find_file(&files)
     }
 
     fn find_file(&self, candidates: &[PathBuf]) -> PathBuf {

@@ -5,7 +5,6 @@ mod file;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,14 +18,14 @@ use weida_bridge::config::Bind;
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
-use crate::cli::{GlobalArgs, OK, config_input, terminal};
-use crate::config::{Config, DEFAULT_FILE, admin_location, load};
+use crate::cli::{GlobalArgs, OK, QUICKSTART_DATA_DIR, config_input, is_running, terminal};
+use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::{ExitStatus, Started};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Arguments {
     /// Directory for the configuration and the key. Created if it does not exist.
-    #[arg(long, value_name = "DIR", default_value = "weida-gateway-data")]
+    #[arg(long, value_name = "DIR", default_value = QUICKSTART_DATA_DIR)]
     data_dir: PathBuf,
     /// Listen address for MQTT clients; port 0 picks a free port. Default: 127.0.0.1:1883, or the
     /// next free port.
@@ -151,8 +150,7 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
     };
     crate::storage::log::create_private_dir(folder).map_err(io)?;
     let input = config_input(path.clone());
-    let socket = admin_location(&input).socket.filter(|_| path.exists());
-    if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
+    if is_running(&path) {
         return Err(terminal::fail_with(format!(
             "another gateway is using {}; stop it, or choose another directory with --data-dir",
             folder.display()
