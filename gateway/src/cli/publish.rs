@@ -23,21 +23,8 @@ pub(super) struct Arguments {
     /// Topic, subject or routing key of the message at the source.
     #[arg(long, short, value_name = "TOPIC")]
     topic: String,
-    /// Payload as text. Default: an empty payload.
-    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
-    message: Option<String>,
-    /// File that contains the payload, or `-` for standard input.
-    #[arg(long, value_name = "FILE", conflicts_with = "message")]
-    payload: Option<PathBuf>,
-    /// Content type of the message.
-    #[arg(long, value_name = "TYPE")]
-    content_type: Option<String>,
-    /// Message header. Can be repeated.
-    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
-    header: Vec<[String; 2]>,
-    /// User to publish as, for routes that use the sender's name.
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
+    #[command(flatten)]
+    content: MessageArgs,
     /// How long to wait for the outcome, at most 15s.
     #[arg(long, value_name = "TIME", default_value = "5s",
         value_parser = humantime::parse_duration)]
@@ -49,21 +36,43 @@ pub(super) struct Arguments {
     admin: AdminArgs,
 }
 
-pub(super) fn parse_header(pair: &str) -> Result<[String; 2], &'static str> {
+// The parts of a test message besides its topic, for `publish` and `routes test`.
+#[derive(Debug, Args)]
+pub(super) struct MessageArgs {
+    /// Payload as text. Default: an empty payload.
+    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
+    pub(super) message: Option<String>,
+    /// File that contains the payload, or `-` for standard input. At most 500 KiB; of a larger
+    /// file, `routes test` uses only the size.
+    #[arg(long, value_name = "FILE", conflicts_with = "message")]
+    pub(super) payload: Option<PathBuf>,
+    /// Content type of the message.
+    #[arg(long, value_name = "TYPE")]
+    pub(super) content_type: Option<String>,
+    /// Message header. Can be repeated.
+    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
+    pub(super) header: Vec<[String; 2]>,
+    /// Name of the publishing user, for routes that use `{user}` or `principal`.
+    #[arg(long, value_name = "NAME")]
+    pub(super) user: Option<String>,
+}
+
+fn parse_header(pair: &str) -> Result<[String; 2], &'static str> {
     let (name, value) = pair.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok([name.to_owned(), value.to_owned()])
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     let client = AdminClient::new(global, &arguments.admin)?;
-    let file = arguments.payload.as_deref().map(read_payload).transpose()?;
+    let content = &arguments.content;
+    let file = content.payload.as_deref().map(read_payload).transpose()?;
     let request = json!({
         "topic": arguments.topic,
-        "payload": arguments.message,
+        "payload": content.message,
         "payload_hex": file.map(|bytes| HEXLOWER.encode(&bytes)),
-        "content_type": arguments.content_type,
-        "headers": arguments.header,
-        "user": arguments.user,
+        "content_type": content.content_type,
+        "headers": content.header,
+        "user": content.user,
         "wait_seconds": arguments.wait.as_secs_f64(),
     });
     let route = percent_encode(&arguments.route);

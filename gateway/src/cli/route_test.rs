@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminClient, as_array, percent_encode, report_problem};
 use super::http::Method;
-use super::publish::{MAX_PAYLOAD_BYTES, parse_header, read_payload};
+use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
 use super::{FAILED, GlobalArgs, OK, terminal};
 use crate::admin::TestMessage;
 use crate::admin::problem::Problem;
@@ -24,22 +24,8 @@ pub(super) struct Arguments {
     /// Topic, subject or routing key of the message at the source.
     #[arg(long, short, value_name = "TOPIC", required_unless_present = "file")]
     topic: Option<String>,
-    /// Payload as text. Default: an empty payload.
-    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
-    message: Option<String>,
-    /// File that contains the payload, or `-` for standard input. Above 500 KiB, only the size of
-    /// a file is used.
-    #[arg(long, value_name = "FILE", conflicts_with = "message")]
-    payload: Option<PathBuf>,
-    /// Content type of the message.
-    #[arg(long, value_name = "TYPE")]
-    content_type: Option<String>,
-    /// Message header. Can be repeated.
-    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
-    header: Vec<[String; 2]>,
-    /// Name of the publishing user, for routes that use `{user}` or `principal`.
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
+    #[command(flatten)]
+    content: MessageArgs,
     /// Test the configuration file even if a gateway is running.
     #[arg(long)]
     offline: bool,
@@ -100,7 +86,8 @@ impl Arguments {
     }
 
     fn message(&self) -> Result<Value, u8> {
-        let file = self.payload.as_deref();
+        let content = &self.content;
+        let file = content.payload.as_deref();
         let size = file
             .and_then(|file| file.metadata().ok())
             .map(|file| file.len());
@@ -114,12 +101,12 @@ impl Arguments {
             .transpose()?;
         Ok(json!({
             "topic": self.topic,
-            "payload": self.message,
+            "payload": content.message,
             "payload_hex": payload.map(|bytes| HEXLOWER.encode(&bytes)),
             "payload_bytes": large_size.unwrap_or(0),
-            "content_type": self.content_type,
-            "meta": self.header,
-            "user": self.user,
+            "content_type": content.content_type,
+            "meta": content.header,
+            "user": content.user,
         }))
     }
 }
