@@ -52,6 +52,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
                 "Routing key pattern, such as plant.# (# reads everything)",
             ),
         ],
+        default: |_| &[(Field::Topic, "#")],
         client: |target| {
             let destination = match target.selection.get(Field::Exchange) {
                 Some(exchange) => exchange_options(exchange, target),
@@ -72,11 +73,13 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
         questions: &[
             Question {
                 field: Field::Queue,
-                text: "Queue to fill, created if it is missing (empty to publish to an exchange)",
+                text: "Queue to fill, created if it is missing (empty for the next question)",
                 is_final: true,
             },
-            Question::new(Field::Exchange, "Exchange (empty for amq.topic)"),
+            Question::new(Field::Exchange, "Exchange to publish to, such as amq.topic"),
         ],
+        // An exchange discards messages until a queue is bound to it.
+        default: |_| &[(Field::Queue, "readings")],
         client: |target| {
             let destination = match target.selection.get(Field::Queue) {
                 Some(queue) => format!("-q {}", shell_word(queue)),
@@ -144,6 +147,7 @@ const NODE: EndSetup = EndSetup {
         Field::Queue,
         "Existing queue, or an address that starts with /",
     )],
+    default: |_| &[],
     client: |_| None,
 };
 

@@ -7,6 +7,7 @@ const NO_END: EndSetup = EndSetup {
     required_fields: &[],
     complete: |_| {},
     questions: &[],
+    default: |_| &[],
     client: |_| None,
 };
 

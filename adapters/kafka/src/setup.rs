@@ -26,6 +26,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         required_fields: &[Field::Topic],
         complete: |_| {},
         questions: &[Question::new(Field::Topic, "Topic to read, such as orders")],
+        default: |_| &[],
         client: |target| {
             let payload = ClientTarget::PAYLOAD;
             Some(format!("echo {payload} | {}", command(target, "-P")?))
@@ -39,6 +40,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Topic,
             "Topic to write to, such as readings (it must exist)",
         )],
+        default: |_| &[],
         client: |target| command(target, "-C"),
     },
     join: JoinSetup {

@@ -33,6 +33,10 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Topic,
             "Topic filter to read, such as plant/# (# reads everything)",
         )],
+        default: |is_one_broker| match is_one_broker {
+            true => &[(Field::Topic, "plant/#")],
+            false => &[(Field::Topic, "#")],
+        },
         client: |target| {
             let (options, payload) = (mosquitto_options(target), ClientTarget::PAYLOAD);
             Some(format!("mosquitto_pub {options} -m {payload} -q 1"))
@@ -44,8 +48,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         complete: |_| {},
         questions: &[Question::new(
             Field::Topic,
-            "Topic to publish to, such as site/{topic} (empty keeps each message's topic)",
+            "Topic to publish to, such as site/{topic} ({topic} is each message's own)",
         )],
+        default: |is_one_broker| match is_one_broker {
+            true => &[(Field::Topic, "copy/{topic}")],
+            false => &[],
+        },
         client: |target| Some(format!("mosquitto_sub {} -v", mosquitto_options(target))),
     },
     join: JoinSetup {

@@ -28,6 +28,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
                 "JetStream stream that stores it (empty for core NATS, which can lose messages)",
             ),
         ],
+        default: |_| &[(Field::Topic, "plant.>")],
         client: |target| {
             // The subjects of a stream are unknown.
             target.selection.get(Field::Topic)?;
@@ -42,6 +43,10 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Stream,
             "JetStream stream that stores the messages (empty for core NATS, which can lose them)",
         )],
+        default: |is_one_broker| match is_one_broker {
+            true => &[(Field::Topic, "copy.{topic}")],
+            false => &[],
+        },
         client: |target| Some(command(target, "sub")),
     },
     join: JoinSetup {

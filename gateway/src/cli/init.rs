@@ -158,7 +158,13 @@ impl GeneratedConfig {
         use_join_routes |= generated.container.is_some() && generated.draft.brokers.len() == 1;
         match use_join_routes {
             true => join::add_routes(&mut generated, arguments)?,
-            false => dialog.ask_for_routes(&mut generated)?,
+            false => {
+                if generated.draft.brokers.is_empty() {
+                    join::add_clients(&mut generated, arguments, false)?;
+                    generated.selectors.push(None);
+                }
+                dialog.ask_for_routes(&mut generated)?;
+            }
         }
 
         let bind = generated.bind_address(generated.admin);

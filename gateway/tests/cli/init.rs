@@ -98,6 +98,58 @@ fn dialog_accepts_several_routes_and_skips_an_invalid_one() {
 }
 
 #[test]
+fn pressing_enter_at_every_question_gives_a_route_to_a_real_destination() {
+    for (urls, from, to) in [
+        (
+            "",
+            "listener = \"clients\", topic = \"plant/#\"",
+            "topic = \"copy/{topic}\"",
+        ),
+        (
+            "mqtt://a",
+            "topic = \"plant/#\"",
+            "topic = \"copy/{topic}\"",
+        ),
+        (
+            "nats://a",
+            "subject = \"plant.>\"",
+            "subject = \"copy.{topic}\"",
+        ),
+        (
+            "amqp://localhost",
+            "\"amq.topic\", topic = \"#\"",
+            "queue = \"readings\"",
+        ),
+        (
+            "mqtt://a amqp://localhost",
+            "topic = \"#\"",
+            "queue = \"readings\"",
+        ),
+        (
+            "mqtt://a nats://b",
+            "topic = \"#\"",
+            "to = { broker = \"nats\"",
+        ),
+        (
+            "amqp://localhost nats://b",
+            "topic = \"#\"",
+            "to = { broker = \"nats\"",
+        ),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let urls = String::from_iter(urls.split_whitespace().map(|url| format!("{url}\n\n")));
+        let (code, messages) = run(folder.path(), "init --offline", &(urls + &"\n".repeat(12)));
+        assert_eq!(code, Some(0), "{messages}");
+        assert!(messages.contains("To test route"), "{messages}");
+        let file = std::fs::read_to_string(folder.path().join("gateway.toml")).unwrap();
+        assert_eq!(route_names(&file).len(), 1, "{file}");
+        for end in [from, to] {
+            assert!(file.contains(&format!("{end} }}")), "{end}: {file}");
+        }
+    }
+}
+
+#[test]
 fn dialog_asks_before_sending_a_password_without_tls() {
     let answers = "nats://gw@a\npw\n\nmqtt://gw@b\npw\ny\ntcp://c:1\n\n2\n\n1\n\n\n";
     let folder = tempfile::tempdir().unwrap();

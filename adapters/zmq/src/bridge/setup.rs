@@ -27,6 +27,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Topic,
             "Topic prefix to read (empty reads everything)",
         )],
+        default: |_| &[],
         client: |_| None,
     },
     sink: EndSetup {
@@ -34,6 +35,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         required_fields: &[],
         complete: |_| {},
         questions: &[],
+        default: |_| &[],
         client: |_| None,
     },
     join: JoinSetup {

@@ -8,7 +8,7 @@ use weida_bridge::adapter::setup::{EndSetup, Selection};
 use weida_bridge::config::{Diagnostic, Diagnostics};
 use zeroize::Zeroizing;
 
-use super::{Arguments, GeneratedConfig, detect, split_selector};
+use super::{Arguments, GeneratedConfig, detect, join, split_selector};
 use crate::cli::check::{connect, guarantee};
 use crate::cli::draft::{
     ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Login, Password, is_incomplete, url_forms,
@@ -30,7 +30,8 @@ impl<'a> Dialog<'a> {
         }
     }
 
-    /// Adds the brokers given with `--broker` or detected on this machine, and asks for more.
+    /// Adds the brokers given with `--broker` or detected on this machine, and asks for more. The
+    /// user may choose none, if the gateway can serve clients itself.
     pub(super) fn ask_for_brokers(&self, generated: &mut GeneratedConfig) -> Result<(), u8> {
         terminal::note("Press Enter to accept a default, or Ctrl-C to cancel.\n");
         let given = std::mem::take(&mut generated.draft.brokers);
@@ -62,6 +63,14 @@ impl<'a> Dialog<'a> {
             let answer = Zeroizing::new(ask("Broker URL (empty to continue)")?);
             match (answer.is_empty(), generated.draft.brokers.is_empty()) {
                 (true, false) => return Ok(()),
+                (true, true) if join::can_serve_clients() => {
+                    if confirm(
+                        "Without a broker, let clients connect to the gateway?",
+                        true,
+                    )? {
+                        return Ok(());
+                    }
+                }
                 (true, true) => terminal::note("Enter at least one broker."),
                 (false, _) => {
                     let (address, selector) = split_selector(&answer);
@@ -89,8 +98,10 @@ impl<'a> Dialog<'a> {
             return Ok(());
         }
         let mut broker = generated.draft.new_broker(url, None);
+        let mut anonymous_attempts = 0;
         while broker.setup().has_login {
             self.ask_for_login(generated, &mut broker, std::mem::take(&mut login))?;
+            anonymous_attempts += u32::from(broker.user.is_none());
             broker.extra.clear();
             if broker.password.is_some() && !broker.url.scheme.tls && !broker.url.is_local() {
                 let question = "This URL has no TLS. Send the password in clear text?";
@@ -108,7 +119,7 @@ impl<'a> Dialog<'a> {
                 || probe(generated, &broker)
                 // Another login does not help if nothing listens there.
                 || detect::connect(&broker.url).is_none()
-                || !confirm("Try another login?", true)?
+                || !confirm("Try another login?", anonymous_attempts < 2)?
             {
                 break;
             }
@@ -157,17 +168,18 @@ impl<'a> Dialog<'a> {
                 Some(selector) if generated.draft.routes.is_empty() => {
                     Selection(vec![(setup.join.field, selector.clone())])
                 }
-                _ => ask_for_selection(&setup.source)?,
+                _ => ask_for_selection(&setup.source, brokers.len() == 1)?,
             };
             let sink = choose(
                 "Write to which broker?",
                 brokers,
                 (source + 1) % brokers.len(),
             )?;
-            let to = ask_for_selection(&brokers[sink].setup().sink)?;
+            let to = ask_for_selection(&brokers[sink].setup().sink, sink == source)?;
+            let is_default = from == default_selection(&setup.source, brokers.len() == 1);
             let mut draft = generated.draft.clone();
             draft.add_route(brokers[source].source(from), brokers[sink].sink(to));
-            match self.review(generated, &draft)? {
+            match self.review(generated, &draft, is_default)? {
                 true => generated.draft = draft,
                 false => generated.selectors[source] = None,
             }
@@ -178,8 +190,13 @@ impl<'a> Dialog<'a> {
     }
 
     /// Prints the loader's diagnostics for the last route of `draft`, and returns whether to keep
-    /// the route.
-    fn review(&mut self, generated: &GeneratedConfig, draft: &ConfigDraft) -> Result<bool, u8> {
+    /// the route. The default route is kept by default, or Enter would never end the dialog.
+    fn review(
+        &mut self,
+        generated: &GeneratedConfig,
+        draft: &ConfigDraft,
+        is_default: bool,
+    ) -> Result<bool, u8> {
         let (config, warnings) = match load(generated, &draft.without_unused_brokers()) {
             Ok(loaded) => loaded,
             Err(errors) => {
@@ -195,7 +212,7 @@ impl<'a> Dialog<'a> {
             .inspect(|warning| print_diagnostic(warning))
             .count()
             > 0
-            && !confirm("Keep this route?", false)?
+            && !confirm("Keep this route?", is_default)?
         {
             return Ok(false);
         }
@@ -250,8 +267,20 @@ fn print_diagnostic(diagnostic: &Diagnostic) {
     ));
 }
 
+fn default_selection(setup: &EndSetup, is_one_broker: bool) -> Selection {
+    let fields = (setup.default)(is_one_broker).iter();
+    let fields = fields.map(|&(field, value)| (field, value.to_owned()));
+    Selection(fields.collect())
+}
+
 /// Asks the adapter's questions about a route's source or destination.
-fn ask_for_selection(setup: &EndSetup) -> Result<Selection, u8> {
+fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection, u8> {
+    let default = default_selection(setup, is_one_broker);
+    for &(field, key) in setup.keys {
+        if let Some(value) = default.get(field) {
+            terminal::note(format!("The default is the {key} {value}"));
+        }
+    }
     loop {
         let mut selection = Selection::default();
         for question in setup.questions {
@@ -262,6 +291,9 @@ fn ask_for_selection(setup: &EndSetup) -> Result<Selection, u8> {
                     break;
                 }
             }
+        }
+        if selection.0.is_empty() {
+            selection = default.clone();
         }
         if !is_incomplete(setup, &selection) {
             return Ok(selection);

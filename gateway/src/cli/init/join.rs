@@ -33,6 +33,10 @@ fn client_listener() -> Option<(AnyAdapter, &'static ListenerSetup)> {
     })
 }
 
+pub(super) fn can_serve_clients() -> bool {
+    client_listener().is_some()
+}
+
 pub(super) fn listener_flag() -> &'static str {
     client_listener().map_or("serve", |(_, listener)| listener.flag)
 }
@@ -49,7 +53,7 @@ pub(super) fn listener_help() -> String {
 }
 
 /// A broker or listener, with the topic filter, exchange or address that its routes read.
-struct JoinedBroker {
+pub(super) struct JoinedBroker {
     broker: Broker,
     selector: String,
 }
@@ -177,9 +181,9 @@ fn joined_brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> 
         .collect()
 }
 
-/// Adds the listener for clients, if a flag requests it or the test commands in a container need
-/// it.
-fn add_clients(
+/// Adds the listener for clients, if a flag requests it, there is no broker, or the test commands in
+/// a container need it.
+pub(super) fn add_clients(
     generated: &mut GeneratedConfig,
     arguments: &Arguments,
     has_broker_access: bool,
@@ -190,8 +194,11 @@ fn add_clients(
             None => Ok(None),
         };
     };
-    let is_default = generated.container.is_some() && !arguments.weida_only;
-    let default = is_default.then(|| (Ipv4Addr::LOCALHOST, listener.port).into());
+    let port = match generated.draft.brokers.is_empty() {
+        true => BrokerUrl::at(&adapter, "localhost", None).map(|url| url.port),
+        false => (generated.container.is_some() && !arguments.weida_only).then_some(listener.port),
+    };
+    let default = port.map(|port| (Ipv4Addr::LOCALHOST, port).into());
     let Some(address) = arguments.serve.or(default) else {
         return Ok(None);
     };
