@@ -21,6 +21,10 @@ use crate::monitor::{Alarm, ClusterView, GatewayState, Membership, alarm};
 /// A leader election or a handover takes less time.
 const OUTAGE_DELAY: Duration = Duration::from_secs(10);
 
+const LOG_ALARM: &str = "cluster_log_unavailable";
+
+const UNOWNED: &str = "no gateway owns the shard; its clients and routes are waiting";
+
 const UNREACHABLE: &str = "cannot reach the owner; allow UDP between the gateways";
 
 /// The metrics of a cluster, as one gateway sees it.
@@ -43,20 +47,10 @@ struct Member {
     gateway: String,
     status: watch::Receiver<ClusterStatus>,
     network: Arc<ShardNetwork>,
-    /// When each current outage was first sampled.
-    outages: Mutex<BTreeMap<Outage, Instant>>,
+    /// When each current outage was first sampled, by the code and the subject of its alarm.
+    outages: Mutex<BTreeMap<(&'static str, String), Instant>>,
     /// Why the gateway cannot serve clients, as of the last sample.
     cut_off: Mutex<Option<String>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Outage {
-    OwnLogs,
-    ShardLog(usize),
-    NoOwner(usize),
-    Unreachable(usize),
-    /// The code of an alarm, and the name of a gateway.
-    Gateway(&'static str, String),
 }
 
 impl Member {
@@ -117,55 +111,50 @@ impl Membership for Member {
     fn sample(&self, now: Instant) -> Vec<Alarm> {
         let status = self.status.borrow().clone();
         let previous = std::mem::take(&mut *self.outages.lock());
-        let mut current = BTreeMap::new();
-        let mut has_lasted = |outage| {
-            let since = previous.get(&outage).copied().unwrap_or(now);
-            current.insert(outage, since);
-            now >= since + OUTAGE_DELAY
+        let (mut current, mut alarms) = (BTreeMap::new(), Vec::new());
+        // Raises the alarm for a problem that has lasted, and then returns its message.
+        let mut observe = |code, subject: &str, problem: Option<String>| {
+            let (key, message) = ((code, subject.to_owned()), problem?);
+            let since = previous.get(&key).copied().unwrap_or(now);
+            current.insert(key, since);
+            let has_lasted = code == "shard_lost" || now >= since + OUTAGE_DELAY;
+            alarms.extend(has_lasted.then(|| alarm(code, subject, message.clone())));
+            has_lasted.then_some(message)
         };
         let describe = |problem: &String| format!("the cluster log is unavailable: {problem}");
-        let problem = status.problem.as_ref();
-        let problem = problem.filter(|_| has_lasted(Outage::OwnLogs));
+        let own = status.problem.as_ref().map(describe);
         // A gateway that can still write one of its shards has a problem with single logs only.
         let works = |shard: &ShardView| shard.is_local && shard.problem.is_none();
         let is_connected = status.shards.iter().any(works);
-        let mut cut_off = problem.filter(|_| !is_connected).map(describe);
-        let log_alarm = |subject: &str, message| alarm("cluster_log_unavailable", subject, message);
-        let mut alarms = Vec::from_iter(problem.map(|text| log_alarm("cluster", describe(text))));
+        let mut cut_off = observe(LOG_ALARM, "cluster", own).filter(|_| !is_connected);
         // A gateway that is cut off knows nothing about the shards.
         let (mut unowned, mut unreachable) = (0, 0);
         for shard in status.shards.iter().filter(|_| cut_off.is_none()) {
-            let subject = format!("shard {}", shard.index);
-            if let Some(problem) = shard.problem.as_ref().filter(|_| !shard.is_lost)
-                && has_lasted(Outage::ShardLog(shard.index))
-            {
-                alarms.push(log_alarm(&subject, describe(problem)));
-            }
+            let subject = &format!("shard {}", shard.index);
             if shard.is_lost {
+                observe("shard_lost", subject, shard.problem.clone());
                 unowned += 1;
-                let message = shard.problem.clone().unwrap_or_default();
-                alarms.push(alarm("shard_lost", &subject, message));
-            } else if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
-                unowned += 1;
-                let message = "no gateway owns the shard; its clients and routes are waiting";
-                alarms.push(alarm("shard_unowned", &subject, message.to_owned()));
+                continue;
+            }
+            observe(LOG_ALARM, subject, shard.problem.as_ref().map(describe));
+            if shard.owner.is_none() {
+                let lasting = observe("shard_unowned", subject, Some(UNOWNED.into()));
+                unowned += usize::from(lasting.is_some());
             } else if self.is_unreachable(shard.index) {
-                let is_lasting = has_lasted(Outage::Unreachable(shard.index));
+                let lasting = observe("shard_unreachable", subject, Some(UNREACHABLE.into()));
                 // An owner must not lose its own clients while another gateway is being replaced.
-                unreachable += usize::from(is_lasting || !is_connected);
-                let message = is_lasting.then(|| UNREACHABLE.to_owned());
-                alarms.extend(message.map(|text| alarm("shard_unreachable", &subject, text)));
+                unreachable += usize::from(lasting.is_some() || !is_connected);
             }
         }
         for gateway in &status.gateways {
-            let is_running = gateway.state == GatewayPhase::Running;
-            for (code, problem) in [
-                ("gateway_unreachable", gateway.problem.clone()),
-                ("configuration_differs", notes::difference(&status, gateway)),
-            ] {
-                let outage = || Outage::Gateway(code, gateway.name.clone());
-                let problem = problem.filter(|_| is_running && has_lasted(outage()));
-                alarms.extend(problem.map(|text| alarm(code, &gateway.name, text)));
+            if gateway.state == GatewayPhase::Running {
+                let difference = notes::difference(&status, gateway);
+                observe(
+                    "gateway_unreachable",
+                    &gateway.name,
+                    gateway.problem.clone(),
+                );
+                observe("configuration_differs", &gateway.name, difference);
             }
         }
         // If a shard is down for all gateways, a balancer gains nothing by avoiding this one.

@@ -199,21 +199,15 @@ async fn accept(replier: Replier, network: Arc<ShardNetwork>) {
     let mut replies = JoinSet::new();
     while let Ok(request) = replier.accept().await {
         while replies.try_join_next().is_some() {}
-        match reserve(&request, &network) {
+        let backlog = (request.meta().topic.as_deref()).and_then(|topic| {
+            let (shard, service) = topic.split_once('/')?;
+            network.service(shard.parse().ok()?, service)
+        });
+        match backlog.and_then(|backlog| backlog.try_reserve_owned().ok()) {
             Some(permit) => drop(replies.spawn(confirm(request, permit))),
             None => request.refuse(ErrorCode::Rejected).await,
         }
     }
-}
-
-/// Reserves a slot in the backlog of the requested service.
-fn reserve(
-    request: &IncomingRequest,
-    network: &ShardNetwork,
-) -> Option<mpsc::OwnedPermit<Channel>> {
-    let (shard, service) = request.meta().topic.as_deref()?.split_once('/')?;
-    let backlog = network.service(shard.parse().ok()?, service)?;
-    backlog.try_reserve_owned().ok()
 }
 
 async fn confirm(mut request: IncomingRequest, permit: mpsc::OwnedPermit<Channel>) {

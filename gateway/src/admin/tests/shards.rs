@@ -278,7 +278,10 @@ async fn gateway_without_shards_is_ready_until_it_is_cut_off() {
 async fn gateway_is_not_ready_when_all_shards_are_lost() {
     let (a, _b) = two_gateways().await;
     for (shard, code) in [(0, 200), (1, 200), (2, 503)] {
-        (a.status).send_modify(|status| status.shards[shard].is_lost = true);
+        (a.status).send_modify(|status| {
+            status.shards[shard].is_lost = true;
+            status.shards[shard].problem = Some("its stream has lost records".into());
+        });
         a.state.sample(Instant::now());
         assert_eq!(a.get("/readyz").0, code);
         let alarms = a.state.monitor().alarms();
