@@ -14,10 +14,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{Instrument as _, info, warn};
+use weida_bridge::adapter::members::GatewayPhase;
 use weida_bridge::cluster::ReplicatedLog;
 use weida_bridge::{BoxFuture, Store};
 
-use crate::members_log::{Announcement, Phase};
+use crate::members_log::Announcement;
 use crate::roster::Roster;
 use crate::shard::LocalShard;
 use crate::view::View;
@@ -195,7 +196,10 @@ impl Coordinator {
         (shared.coordinator.status).send_modify(|status| status.checkpoints = checkpoints);
         // A gateway that may still be serving must not delay its error.
         if (result.is_ok() || !driver.has_joined) && shared.roster.lock().has_announced {
-            shared.roster.lock().set_own(Phase::Left, Vec::new());
+            shared
+                .roster
+                .lock()
+                .set_own(GatewayPhase::Silent, Vec::new());
             shared.urgent.notify_one();
             drop(timeout(LEFT_TIMEOUT, announcer).await);
         }
@@ -290,9 +294,9 @@ impl<W: Fn(Task) -> Task> Driver<'_, W> {
 
     fn update_own(&self, roster: &mut Roster) {
         let phase = match self.leaving_since {
-            Some(_) => Phase::Leaving,
-            None if self.has_joined => Phase::Active,
-            None => Phase::Joining,
+            Some(_) => GatewayPhase::Leaving,
+            None if self.has_joined => GatewayPhase::Running,
+            None => GatewayPhase::Joining,
         };
         for (index, local) in &self.local {
             local.record_checkpoint(*index, roster);

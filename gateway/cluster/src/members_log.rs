@@ -10,6 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
+use weida_bridge::adapter::members::GatewayPhase;
 use weida_bridge::cluster::{LogError, PRIMARY_SHARD};
 
 use crate::checkpoint::last_profile;
@@ -34,7 +35,9 @@ pub(crate) struct Announcement {
     /// A random number that identifies the gateway's process.
     pub(crate) id: u64,
     pub(crate) profile: Profile,
-    pub(crate) phase: Phase,
+    /// `Silent` in the last announcement of a gateway that has released all shards.
+    #[serde(with = "Phase")]
+    pub(crate) phase: GatewayPhase,
     pub(crate) shards: Vec<ShardReport>,
     /// The IDs of the gateways that it is connected to. `None` with one shard, which needs none.
     pub(crate) reaches: Option<Vec<u64>>,
@@ -44,18 +47,13 @@ pub(crate) struct Announcement {
     pub(crate) notes: serde_json::Value,
 }
 
-/// The life of a gateway in the cluster.
-///
-/// ```text
-/// Joining --the others have answered--> Active --drain--> Leaving --all released--> Left
-/// ```
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Phase {
-    #[default]
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "GatewayPhase")]
+enum Phase {
     Joining,
-    Active,
+    Running,
     Leaving,
-    Left,
+    Silent,
 }
 
 /// A shard that a gateway owns or follows.
@@ -104,7 +102,7 @@ impl Shared {
                 self.append_announcement(&mut cursor).await
             };
             match step.await {
-                Ok(Some(Phase::Left)) => return Ok(()),
+                Ok(Some(GatewayPhase::Silent)) => return Ok(()),
                 Ok(_) if cursor.rejections > 0 => {
                     sleep(rng.random_range(Duration::ZERO..MAX_JITTER)).await;
                 }
@@ -167,7 +165,7 @@ impl Shared {
     async fn append_announcement(
         &self,
         cursor: &mut Cursor,
-    ) -> Result<Option<Phase>, ClusterError> {
+    ) -> Result<Option<GatewayPhase>, ClusterError> {
         let (log, sequence, sent_at) = (&self.coordinator.members_log, cursor.next, Instant::now());
         let Some(own) = self.roster.lock().take_due(sequence, sent_at) else {
             return Ok(None);

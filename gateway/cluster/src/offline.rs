@@ -11,7 +11,7 @@ use weida_bridge::{MemoryStore, Store};
 
 use crate::checkpoint::last_profile;
 use crate::compaction::Pass;
-use crate::owner::{Tail, Writer, until};
+use crate::owner::{Owner, Tail, until};
 use crate::record::Kind;
 use crate::standby::Standby;
 use crate::{Checkpoints, ClusterError, Member, PAUSE, Profile, SHARDS_SETTING, unavailable};
@@ -151,8 +151,9 @@ impl Restore {
         let mut member = member(Arc::clone(&log), Arc::new(MemoryStore::new(0, 0)), lease);
         member.profile.generation = checkpoints.next_generation();
         member.profile.settings = [(SHARDS_SETTING.into(), self.shards.to_string())].into();
-        let tail = Tail::new(bounds.end, base.unwrap_or(bounds.end));
-        let mut writer = Writer::new(member, rand::random(), tail);
+        let mut tail = Tail::default();
+        (tail.next, tail.base) = (bounds.end, base.unwrap_or(bounds.end));
+        let mut writer = Owner::new(member, rand::random(), tail);
         let (expiry, source) = (writer.lease_expiry(), self.source);
         let write = async {
             // Until it has a record with a profile again, a purged log counts as lost.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::store::{Batch, Write};
-use weida_bridge::{Store, StoreError};
+use weida_bridge::{BoxFuture, Store, StoreError};
 
 use crate::compaction::{Compaction, Pass};
 use crate::record::{Kind, MAX_PAYLOAD_BYTES, Record, encode_writes};
@@ -27,18 +27,8 @@ const MAX_CHANGE_BYTES: usize = 1 << 20;
 /// The approximate space that a server needs for a record in addition to its bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 100;
 
-/// The gateway that owns the log. Its `store` accepts writes while it [runs](Self::run).
-#[derive(Debug)]
-pub(crate) struct Owner {
-    writer: Writer,
-    pub(crate) store: Arc<dyn Store>,
-    /// The handle through which `store` reads the local copy.
-    _copy: Arc<Arc<dyn Store>>,
-    requests: mpsc::Receiver<Request>,
-}
-
 /// The end of the log.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Tail {
     /// The number of the next record.
     pub(crate) next: u64,
@@ -48,9 +38,9 @@ pub(crate) struct Tail {
     pub(crate) bytes: u64,
 }
 
-/// Appends records under a lease.
+/// The gateway that owns the log, and appends records under a lease.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct Owner {
     member: Member,
     id: u64,
     tail: Tail,
@@ -60,11 +50,6 @@ pub(crate) struct Writer {
 }
 
 impl Tail {
-    pub(crate) const fn new(next: u64, base: u64) -> Self {
-        let bytes = 0;
-        Self { next, base, bytes }
-    }
-
     pub(crate) fn advance(&mut self, sequence: u64, record: &[u8]) {
         self.next = sequence + 1;
         self.bytes += record.len() as u64 + RECORD_OVERHEAD_BYTES;
@@ -81,42 +66,6 @@ impl Tail {
     }
 }
 
-impl Owner {
-    /// Commits a heartbeat, because the claim may have been sent long ago.
-    pub(crate) async fn start(member: Member, id: u64, tail: Tail) -> Result<Self, ClusterError> {
-        let (sender, requests) = mpsc::channel(MAX_QUEUED);
-        let mut writer = Writer::new(member, id, tail);
-        let copy = Arc::new(Arc::clone(&writer.member.copy));
-        let store = Arc::new(ReplicatedStore {
-            copy: Arc::downgrade(&copy),
-            requests: sender,
-            deadline: Arc::clone(&writer.deadline),
-        });
-        until(writer.lease_expiry(), writer.announce(Kind::Heartbeat)).await?;
-        writer.member.status.lock().lag = 0;
-        Ok(Self {
-            writer,
-            store,
-            _copy: copy,
-            requests,
-        })
-    }
-
-    /// Commits writes and heartbeats until `release` is cancelled. It then commits the writes that
-    /// are queued, and lets a standby take over.
-    ///
-    /// # Errors
-    /// Fails if this gateway is no longer the owner. It must then stop serving at once, and must
-    /// not use its copy again, which may contain writes that the log lacks.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the standbys wait for the lease.
-    pub(crate) async fn run(mut self, release: CancellationToken) -> Result<(), ClusterError> {
-        let expiry = self.writer.lease_expiry();
-        until(expiry, self.writer.serve(&mut self.requests, &release)).await
-    }
-}
-
 /// Runs `work` until it completes or the lease expires.
 pub(crate) async fn until(
     expiry: impl Future<Output = ClusterError>,
@@ -129,7 +78,7 @@ pub(crate) async fn until(
     }
 }
 
-impl Writer {
+impl Owner {
     pub(crate) fn new(member: Member, id: u64, tail: Tail) -> Self {
         Self {
             deadline: Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4)),
@@ -165,7 +114,31 @@ impl Writer {
         }
     }
 
-    async fn serve(
+    /// Returns the replicated store, and the future that commits its writes and heartbeats until
+    /// `release` is cancelled. It then commits the queued writes, and lets a standby take over.
+    ///
+    /// The future fails if this gateway is no longer the owner. The gateway must then stop serving
+    /// at once, and must not use its copy again, which may contain writes that the log lacks. If
+    /// the future is dropped, the standbys wait for the lease.
+    pub(crate) fn serve(
+        mut self,
+        release: CancellationToken,
+    ) -> (Arc<dyn Store>, BoxFuture<'static, Result<(), ClusterError>>) {
+        let (sender, requests) = mpsc::channel(MAX_QUEUED);
+        let copy = Arc::new(Arc::clone(&self.member.copy));
+        let store = Arc::new(ReplicatedStore {
+            copy: Arc::downgrade(&copy),
+            requests: sender,
+            deadline: Arc::clone(&self.deadline),
+        });
+        let run = async move {
+            let (_copy, mut requests) = (copy, requests);
+            until(self.lease_expiry(), self.run(&mut requests, &release)).await
+        };
+        (store, Box::pin(run))
+    }
+
+    async fn run(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
         release: &CancellationToken,

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use weida_bridge::adapter::members::GatewayPhase;
 
-use crate::members_log::{Announcement, Phase, ShardReport};
+use crate::members_log::{Announcement, ShardReport};
 use crate::{Checkpoint, Checkpoints, ClusterError, heartbeat_interval};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.
@@ -114,7 +115,7 @@ impl Roster {
     }
 
     /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
-    pub(crate) fn set_own(&mut self, phase: Phase, shards: Vec<ShardReport>) {
+    pub(crate) fn set_own(&mut self, phase: GatewayPhase, shards: Vec<ShardReport>) {
         let key = |shard: &ShardReport| {
             (
                 shard.index,
@@ -183,7 +184,7 @@ impl Roster {
         let previous = self.peers.remove(&announcement.id);
         let known = previous.as_ref().filter(|peer| peer.is_member);
         let gateway = &announcement.profile.name;
-        if announcement.phase == Phase::Left {
+        if announcement.phase == GatewayPhase::Silent {
             if known.is_some() {
                 info!(code = "CLU012", gateway, "gateway left the cluster");
             }
@@ -294,7 +295,7 @@ impl Roster {
     pub(crate) fn may_join(&self) -> Result<bool, ClusterError> {
         let (mut is_waiting, mut is_disputed, mut is_confirmed) = (false, false, false);
         for peer in self.peers.values().filter(|peer| peer.is_senior) {
-            let is_running = !peer.is_historic && peer.announcement.phase != Phase::Joining;
+            let is_running = !peer.is_historic && peer.announcement.phase != GatewayPhase::Joining;
             match self.own.profile.check(&peer.announcement.profile) {
                 Ok(()) => is_confirmed |= is_running,
                 Err(error) if is_running => return Err(error),

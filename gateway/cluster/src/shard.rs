@@ -173,12 +173,13 @@ impl Shared {
         local.epoch.get_or_init(|| epoch);
         self.changed.notify_one();
         let release = CancellationToken::new();
+        let (store, run) = owner.serve(release.clone());
         let shard = OwnedShard {
             index,
             epoch,
-            store: Arc::clone(&owner.store),
+            store,
             hand_over: local.hand_over.clone(),
-            release: release.clone().drop_guard(),
+            release: release.drop_guard(),
         };
         // A shard that is not delivered is dropped, which releases it.
         let deliver = async {
@@ -192,7 +193,7 @@ impl Shared {
         };
         tokio::select! {
             biased;
-            result = owner.run(release) => result,
+            result = run => result,
             never = deliver => match never {},
         }
     }

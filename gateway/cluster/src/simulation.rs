@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, MemoryStore, Store};
 
-use crate::owner::Owner;
 use crate::{Checkpoints, ClusterError, Links, Member, PAUSE, Profile, ShardStorage};
 
 const LEASE: Duration = Duration::from_secs(20);
@@ -284,17 +284,38 @@ fn member(world: &Arc<Mutex<World>>, gateway: usize) -> Member {
     }
 }
 
+/// An owner whose writes are committed only while it [runs](Self::run).
+struct Owner {
+    store: Arc<dyn Store>,
+    commits: BoxFuture<'static, Result<(), ClusterError>>,
+    release: CancellationToken,
+}
+
 impl Member {
     /// Follows the log without a coordinator, until this member is the owner.
     async fn take_over(self) -> Result<Owner, ClusterError> {
         let follow = self.follow(|| sleep(PAUSE), |_| LEASE, Checkpoints::default);
-        follow.await
+        let release = CancellationToken::new();
+        let (store, commits) = follow.await?.serve(release.clone());
+        Ok(Owner {
+            store,
+            commits,
+            release,
+        })
     }
 }
 
 impl Owner {
     fn store(&self) -> Arc<dyn Store> {
         Arc::clone(&self.store)
+    }
+
+    async fn run(mut self, release: CancellationToken) -> Result<(), ClusterError> {
+        if let Some(result) = release.run_until_cancelled(&mut self.commits).await {
+            return result;
+        }
+        self.release.cancel();
+        self.commits.await
     }
 }
 

@@ -11,7 +11,7 @@ use weida_bridge::cluster::LogError;
 use weida_bridge::store::{Batch, KeyRange};
 
 use crate::checkpoint::missing;
-use crate::owner::{Owner, Tail};
+use crate::owner::{Owner, Tail, until};
 use crate::record::{Kind, Record, decode_writes};
 use crate::{Checkpoint, Checkpoints, ClusterError, Member, PAUSE, Profile, unavailable};
 
@@ -22,6 +22,7 @@ const SLOW_WRITE: Duration = Duration::from_secs(10);
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state of the log, as far as it has been read.
+#[derive(Default)]
 pub(crate) struct Standby {
     /// The number of the first record that was read.
     start: Option<u64>,
@@ -32,12 +33,11 @@ pub(crate) struct Standby {
     owner: Option<u64>,
     /// The [`Profile::member_id`] of `owner`.
     member_id: Option<u64>,
-    /// Whether the log is empty, or its last valid record is a release.
-    is_free: bool,
     /// The parts of a change whose end has not been read yet.
     parts: BytesMut,
-    /// When the last valid record was read, which is after it was sent.
-    last_seen: Instant,
+    /// When the last valid record was read, which is after it was sent. `None` if the log is
+    /// empty, or that record is a release.
+    last_seen: Option<Instant>,
     /// The last change that was read.
     checkpoint: Checkpoint,
 }
@@ -78,7 +78,7 @@ impl Member {
                     return Ok(true);
                 }
                 let silence = standby.member_id.map_or(self.lease, &silence);
-                if !standby.is_free && standby.last_seen.elapsed() < silence {
+                if standby.last_seen.is_some_and(|at| at.elapsed() < silence) {
                     return Ok(false);
                 }
                 let checkpoints = checkpoints();
@@ -98,7 +98,11 @@ impl Member {
                 Err(error) => return Err(error),
             }
         }
-        Owner::start(self, id, standby.tail).await
+        self.status.lock().lag = 0;
+        let mut owner = Owner::new(self, id, standby.tail);
+        // The claim may have been sent long ago.
+        until(owner.lease_expiry(), owner.announce(Kind::Heartbeat)).await?;
+        Ok(owner)
     }
 
     /// Writes to the local copy. A write that hangs is reported as a problem, so that no shard is
@@ -129,17 +133,9 @@ impl Member {
 
 impl Standby {
     pub(crate) fn new() -> Self {
-        Self {
-            start: None,
-            compared_end: None,
-            tail: Tail::new(1, 1),
-            owner: None,
-            member_id: None,
-            is_free: true,
-            parts: BytesMut::new(),
-            last_seen: Instant::now(),
-            checkpoint: Checkpoint::default(),
-        }
+        let mut standby = Self::default();
+        (standby.tail.next, standby.tail.base) = (1, 1);
+        standby
     }
 
     fn has_reached_end(&self) -> bool {
@@ -238,8 +234,8 @@ impl Standby {
         if record.kind != Kind::Claim && self.owner.is_some_and(|owner| owner != record.owner) {
             return Err(ClusterError::Replaced);
         }
-        (self.owner, self.is_free) = (Some(record.owner), record.kind == Kind::Release);
-        (self.tail.base, self.last_seen) = (record.base, Instant::now());
+        (self.owner, self.tail.base) = (Some(record.owner), record.base);
+        self.last_seen = (record.kind != Kind::Release).then(Instant::now);
         match record.kind {
             Kind::Claim | Kind::Heartbeat | Kind::Release => {
                 // A change that the previous owner did not finish was never acknowledged.

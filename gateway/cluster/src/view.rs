@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use weida_bridge::adapter::members::{GatewayPhase, GatewayView, ShardView};
 
 use crate::Checkpoints;
-use crate::members_log::{Announcement, Phase, Role, ShardReport};
+use crate::members_log::{Announcement, Role, ShardReport};
 use crate::placement::{Assignment, Holders, place};
 use crate::roster::{Health, Roster};
 
@@ -16,30 +16,13 @@ pub struct ClusterStatus {
     pub has_joined: bool,
     /// The known gateways, including this one, ordered by name.
     pub gateways: Vec<GatewayView>,
-    /// All shards, in order.
+    /// All shards, in order. It is empty until the coordinator runs.
     pub shards: Vec<ShardView>,
     /// Why this gateway cannot read or write one of its logs at the moment.
     pub problem: Option<String>,
     /// The checkpoints of all shards, in order. Save them, and give them to the next coordinator.
     /// A closed copy without a checkpoint can be deleted.
     pub checkpoints: Vec<Checkpoints>,
-}
-
-impl ClusterStatus {
-    /// Returns the status of a gateway that has not read any log yet, with one shard for each of
-    /// the checkpoints of its last run.
-    #[must_use]
-    pub fn new(checkpoints: Vec<Checkpoints>) -> Self {
-        let shard = |index| ShardView {
-            index,
-            ..ShardView::default()
-        };
-        Self {
-            shards: (0..checkpoints.len()).map(shard).collect(),
-            checkpoints,
-            ..Self::default()
-        }
-    }
 }
 
 /// The cluster at one moment.
@@ -53,7 +36,6 @@ pub(crate) struct View<'a> {
     /// Whether this gateway is excluded, and has fewer connections than a candidate.
     pub(crate) is_cut_off: bool,
     shards: Vec<ShardReports<'a>>,
-    holders: Vec<Holders>,
     /// This is empty if there is no candidate.
     assignments: Vec<Assignment>,
 }
@@ -63,6 +45,8 @@ struct ShardReports<'a> {
     owner: Option<(&'a Announcement, &'a ShardReport)>,
     /// Orders gateways that report the same shard as theirs.
     rank: (bool, u64),
+    /// The owner as a candidate, unless it is giving the shard up.
+    holder: Option<usize>,
     is_owned: bool,
     is_lost: bool,
     /// The candidates that follow the shard.
@@ -78,7 +62,8 @@ fn reaches(from: &Announcement, to: &Announcement) -> bool {
 }
 
 fn is_available((member, health): &(&Announcement, Health)) -> bool {
-    *health == Health::Responsive && matches!(member.phase, Phase::Joining | Phase::Active)
+    *health == Health::Responsive
+        && matches!(member.phase, GatewayPhase::Joining | GatewayPhase::Running)
 }
 
 impl<'a> View<'a> {
@@ -113,17 +98,15 @@ impl<'a> View<'a> {
             .any(|(member, other)| member.id == roster.own.id && rank(member) < rank(other));
 
         let mut shards = vec![ShardReports::default(); shard_count];
-        let mut holders = vec![Holders::default(); shard_count];
         for &(member, health) in members.iter().filter(|member| member.1 != Health::Silent) {
             let is_responsive = health == Health::Responsive;
             let candidate = candidates.iter().position(|other| other.id == member.id);
             for report in (member.shards.iter()).filter(|report| report.index < shard_count) {
-                let (shard, holders) = (&mut shards[report.index], &mut holders[report.index]);
+                let shard = &mut shards[report.index];
                 match report.role {
                     Role::Follower { .. } if report.is_lost => shard.is_lost = true,
                     Role::Follower { .. } => {
                         shard.followers.extend(candidate.map(|at| (at, report)));
-                        holders.followers.extend(candidate);
                     }
                     // Epochs start again if a shard's log is deleted, so they come second.
                     Role::Owner {
@@ -133,17 +116,18 @@ impl<'a> View<'a> {
                         (shard.owner, shard.rank) =
                             (Some((member, report)), (is_responsive, epoch));
                         shard.is_owned = is_available(&(member, health)) && !is_releasing;
-                        holders.owner = candidate.filter(|_| !is_releasing);
+                        shard.holder = candidate.filter(|_| !is_releasing);
                     }
                     Role::Owner { .. } => {}
                 }
             }
         }
-        let is_settled = |(shard, holders): (&ShardReports<'_>, &Holders)| {
-            shard.is_owned == holders.owner.is_some()
-        };
         let rebalance = members.iter().all(|member| member.1 != Health::Overdue)
-            && shards.iter().zip(&holders).all(is_settled);
+            && (shards.iter()).all(|shard| shard.is_owned == shard.holder.is_some());
+        let holders = Vec::from_iter(shards.iter().map(|shard| Holders {
+            owner: shard.holder,
+            followers: shard.followers.iter().map(|(at, _)| *at).collect(),
+        }));
         let assignments = place(&holders, candidates.len(), rebalance);
         Self {
             own: &roster.own,
@@ -152,7 +136,6 @@ impl<'a> View<'a> {
             excluded,
             is_cut_off,
             shards,
-            holders,
             assignments,
         }
     }
@@ -211,7 +194,7 @@ impl<'a> View<'a> {
         let [(follower, report)] = self.shards[index].followers[..] else {
             return false;
         };
-        (self.holders[index].owner).is_some_and(|owner| self.is_self(owner))
+        (self.shards[index].holder).is_some_and(|owner| self.is_self(owner))
             && self.assignments[index].target == follower
             && is_caught_up(report)
     }
@@ -234,11 +217,9 @@ impl<'a> View<'a> {
             name: member.profile.name.clone(),
             address: member.profile.address.clone(),
             is_self: member.id == self.own.id,
-            state: match (health, member.phase) {
-                (Health::Silent, _) => GatewayPhase::Silent,
-                (_, Phase::Joining) => GatewayPhase::Joining,
-                (_, Phase::Active) => GatewayPhase::Running,
-                (_, Phase::Leaving | Phase::Left) => GatewayPhase::Leaving,
+            state: match health {
+                Health::Responsive | Health::Overdue => member.phase,
+                Health::Silent => GatewayPhase::Silent,
             },
             shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
                 (self.shards[*index].owner).is_some_and(|(owner, _)| owner.id == member.id)
@@ -257,15 +238,12 @@ impl<'a> View<'a> {
     }
 
     fn shard_status(&self, index: usize) -> ShardView {
-        let ShardReports {
-            owner, followers, ..
-        } = &self.shards[index];
-        let own = followers.iter().find(|(at, _)| self.is_self(*at));
-        let standby = own.or_else(|| {
-            followers
-                .iter()
-                .max_by_key(|(_, report)| is_caught_up(report))
-        });
+        let (owner, followers) = (
+            self.shards[index].owner,
+            self.shards[index].followers.iter(),
+        );
+        let own = followers.clone().find(|(at, _)| self.is_self(*at));
+        let standby = own.or_else(|| followers.max_by_key(|(_, report)| is_caught_up(report)));
         let reports = owner.map(|owner| owner.1).into_iter();
         let mut reports = reports.chain(standby.map(|standby| standby.1));
         let position = match own {

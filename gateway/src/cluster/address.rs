@@ -18,13 +18,8 @@ const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// The local and the public address of a gateway.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Addresses {
-    pub(super) bind: SocketAddr,
-    /// Without a port, it stands for the bound one.
-    pub(super) advertise: HostPort,
-}
+/// The local and the public address of a gateway. Without a port, the second has the bound one.
+pub(super) type Addresses = (SocketAddr, HostPort);
 
 /// Returns the configured addresses, or their defaults.
 pub(super) async fn choose(config: &Config, cluster: &ClusterConfig) -> Addresses {
@@ -44,10 +39,8 @@ fn with_defaults(
     let advertise = advertise.unwrap_or_else(|| bound_ip.unwrap_or(local).into());
     // A host name may not resolve yet, so it is assumed to have the family of `local`.
     let any = unspecified(advertise.host.parse().unwrap_or(local));
-    Addresses {
-        bind: bind.unwrap_or_else(|| (any, advertise.port.unwrap_or(0)).into()),
-        advertise,
-    }
+    let default = (any, advertise.port.unwrap_or(0)).into();
+    (bind.unwrap_or(default), advertise)
 }
 
 /// Returns the wildcard address of the same family as `ip`.
@@ -62,15 +55,10 @@ async fn broker_ips(config: &Config, cluster: &ClusterConfig) -> Vec<IpAddr> {
     let instances = config.instances.iter();
     let named = instances.filter(|instance| *instance.name == *cluster.broker);
     let urls = named.filter_map(|instance| instance.broker());
-    let hosts = urls
-        .flat_map(|broker| &broker.url)
-        .filter_map(|url| host_of(url));
-    let lookups = hosts.map(|host| timeout(LOOKUP_TIMEOUT, lookup_host((host, 0))));
-    let found = join_all(Vec::from_iter(lookups))
-        .await
-        .into_iter()
-        .flatten()
-        .flatten();
+    let hosts = urls.flat_map(|broker| &broker.url);
+    let lookup = |url: &String| Some(timeout(LOOKUP_TIMEOUT, lookup_host((host_of(url)?, 0))));
+    let found = join_all(Vec::from_iter(hosts.filter_map(lookup))).await;
+    let found = found.into_iter().flatten().flatten();
     found.flatten().map(|address| address.ip()).collect()
 }
 
@@ -161,7 +149,7 @@ mod tests {
             ("[2001:db8::2]", "192.0.2.1", "[::]:0"),
         ] {
             let addresses = with_defaults(None, advertise.parse().ok(), local.parse().unwrap());
-            assert_eq!(addresses.bind.to_string(), bind, "{advertise} {local}");
+            assert_eq!(addresses.0.to_string(), bind, "{advertise} {local}");
         }
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use weida_bridge::store::Batch;
 use weida_bridge::{GatewayId, Store};
+use weida_cluster::ClusterError;
 use weida_core::Fingerprint;
 
 use crate::process::{RunError, storage_failure};
@@ -45,18 +46,15 @@ pub(super) fn rows(id: Option<GatewayId>, shards: usize) -> Batch {
 pub(super) async fn check(
     store: &dyn Store,
     initial: Option<GatewayId>,
-    shards: usize,
+    ours: usize,
 ) -> Result<Option<GatewayId>, RunError> {
     match read(store).await? {
         (None, _) => {
-            let write = async { store.batch(rows(initial, shards)).await?.await };
+            let write = async { store.batch(rows(initial, ours)).await?.await };
             write.await.map(|()| initial).map_err(storage_failure)
         }
-        (id, stored) if stored == shards => Ok(id),
-        (_, stored) => Err(RunError::fatal(format!(
-            "`cluster.shards` is {shards} here, but {stored} in the cluster's store; set it to \
-             {stored}, or choose another `cluster.name`"
-        ))),
+        (id, stored) if stored == ours => Ok(id),
+        (_, theirs) => Err(ClusterError::ShardCount { ours, theirs }.into()),
     }
 }
 

@@ -9,8 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
-use weida_bridge::adapter::members::{GatewayPhase, ShardView};
-use weida_bridge::cluster::{PRIMARY_SHARD, ShardNetwork};
+use weida_bridge::adapter::members::GatewayPhase::{Joining, Leaving, Running, Silent};
+use weida_bridge::adapter::members::ShardView;
+use weida_bridge::cluster::ShardNetwork;
 use weida_bridge::metrics::DescriptorEncoder;
 use weida_cluster::ClusterStatus;
 
@@ -72,13 +73,14 @@ impl Membership for Member {
         for shard in (shards.iter_mut()).filter(|shard| self.is_unreachable(shard.index)) {
             shard.problem.get_or_insert_with(|| UNREACHABLE.to_owned());
         }
+        let primary = shards.first().cloned().unwrap_or_default();
         let is_active = shards.iter().any(|shard| shard.is_local);
         ClusterView {
             name: self.cluster.clone(),
             gateway: self.gateway.clone(),
             role: if is_active { "active" } else { "standby" },
-            active: shards[PRIMARY_SHARD].owner.clone(),
-            position: shards[PRIMARY_SHARD].position,
+            active: primary.owner,
+            position: primary.position,
             lag: shards.iter().map(|shard| shard.lag).max().unwrap_or(0),
             problem: status.problem,
             gateways,
@@ -91,7 +93,7 @@ impl Membership for Member {
     }
 
     fn is_standby(&self) -> bool {
-        self.shard_count() == 1 && !self.status.borrow().shards[PRIMARY_SHARD].is_local
+        self.shard_count() == 1 && !(self.status.borrow().shards.iter()).any(|shard| shard.is_local)
     }
 
     fn joined(&self) -> BoxFuture<'_, bool> {
@@ -113,7 +115,7 @@ impl Membership for Member {
         let previous = std::mem::take(&mut *self.outages.lock());
         let (mut current, mut alarms) = (BTreeMap::new(), Vec::new());
         // Raises the alarm for a problem that has lasted, and then returns its message.
-        let mut observe = |code, subject: &str, problem: Option<String>| {
+        let mut observe = |code: &'static str, subject: &str, problem: Option<String>| {
             let (key, message) = ((code, subject.to_owned()), problem?);
             let since = previous.get(&key).copied().unwrap_or(now);
             current.insert(key, since);
@@ -147,7 +149,7 @@ impl Membership for Member {
             }
         }
         for gateway in &status.gateways {
-            if gateway.state == GatewayPhase::Running {
+            if gateway.state == Running {
                 let difference = notes::difference(&status, gateway);
                 observe(
                     "gateway_unreachable",
@@ -172,15 +174,10 @@ impl Membership for Member {
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let view = self.view();
         let mut family = metrics::GATEWAYS.describe(encoder)?;
-        for (state, label) in [
-            (GatewayPhase::Joining, "joining"),
-            (GatewayPhase::Running, "running"),
-            (GatewayPhase::Leaving, "leaving"),
-            (GatewayPhase::Silent, "silent"),
-        ] {
+        for state in [Joining, Running, Leaving, Silent] {
             let gateways = view.gateways.iter();
             let count = gateways.filter(|gateway| gateway.state == state).count();
-            let labels = [("state", label)];
+            let labels = [("state", format!("{state:?}").to_lowercase())];
             (family.encode_family(&labels)?).encode_gauge(&(count as f64))?;
         }
         let mut family = metrics::LAG.describe(encoder)?;
@@ -203,7 +200,6 @@ impl Membership for Member {
 
 impl GatewayState {
     /// Marks the gateway as a member of a cluster. Later calls have no effect.
-    /// `status` must have all shards.
     pub(crate) fn join_cluster(
         &self,
         cluster: &str,

@@ -116,7 +116,8 @@ impl Cluster {
         let resources = Arc::clone(&startup.resources);
         let (state, identity) = (&resources.state, &resources.identity);
 
-        let (status, observed) = watch::channel(ClusterStatus::new(self.saved_checkpoints()));
+        let (status, observed) = watch::channel(ClusterStatus::default());
+        status.send_modify(|status| status.checkpoints = self.saved_checkpoints());
         let addresses = address::choose(&self.config, &self.settings).await;
         let transport = Transport::start(
             &self.settings,

@@ -105,12 +105,11 @@ impl Transport {
     /// Accepts channels for the services of `network`, and becomes its dialer.
     pub(super) async fn start(
         cluster: &ClusterConfig,
-        addresses: Addresses,
+        (bind, mut advertise): Addresses,
         identity: &Identity,
         network: &Arc<ShardNetwork>,
         status: watch::Receiver<ClusterStatus>,
     ) -> Result<Self, RunError> {
-        let (bind, mut advertise) = (addresses.bind, addresses.advertise);
         let config = runtime_config(cluster.lease.get());
         let trust = Trust::pin(identity.fingerprint().map_err(fatal)?);
         let path = format!("/cluster/{}", cluster.name);

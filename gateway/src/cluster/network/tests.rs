@@ -19,10 +19,7 @@ struct Gateway {
 impl Gateway {
     async fn start(identity: &Identity) -> Self {
         let cluster = toml::from_str("name = 'plant'\nbroker = 'log'").unwrap();
-        let addresses = Addresses {
-            bind: "127.0.0.1:0".parse().unwrap(),
-            advertise: "127.0.0.1".parse().unwrap(),
-        };
+        let addresses = ("127.0.0.1:0".parse().unwrap(), "127.0.0.1".parse().unwrap());
         let (network, (status, observed)) = (ShardNetwork::new(2), watch::channel(<_>::default()));
         let transport = Transport::start(&cluster, addresses, identity, &network, observed).await;
         Self {

@@ -85,7 +85,10 @@ async fn shard_that_is_handed_over_leaves_nothing_behind() {
     let (config, metrics) = (load_config(folder.path(), FILE), MetricsScope::default());
     let resources = create_resources(&config, metrics.clone(), CancellationToken::new());
     let (resources, network) = (Arc::new(resources.unwrap()), ShardNetwork::new(2));
-    let (_status, observed) = watch::channel(ClusterStatus::new(vec![Checkpoints::default(); 2]));
+    let (_status, observed) = watch::channel(ClusterStatus {
+        checkpoints: vec![Checkpoints::default(); 2],
+        ..ClusterStatus::default()
+    });
     let process = Arc::clone(&resources.state);
     process.join_cluster("plant", "gateway", observed.clone(), Arc::clone(&network));
     let cluster = Cluster::new(Arc::clone(&config)).unwrap();
