@@ -1,8 +1,8 @@
 //! Channels of which a service serves one for each shard, so that messages stay in order.
 //!
-//! The sender starts with four big-endian 64-bit numbers: the version of the service's protocol, its
-//! shard, its epoch and the number of the attempt. The receiver replies with one byte when it has
-//! stopped serving that shard's previous channel.
+//! The sender starts with four big-endian 64-bit numbers: the version of the service's protocol,
+//! its shard, its epoch and the number of the attempt. The receiver replies with one byte when it
+//! has stopped serving that shard's previous channel.
 
 use std::io;
 use std::sync::Arc;
@@ -50,8 +50,8 @@ pub struct AcceptedChannel<S> {
 }
 
 impl ShardNetwork {
-    /// Opens a channel from the shard `from` to a service that uses [`LatestChannels`] with the same
-    /// `version`. Waits for as long as no gateway accepts it.
+    /// Opens a channel from the shard `from` to a service that uses [`LatestChannels`] with the
+    /// same `version`. Waits for as long as no gateway accepts it.
     ///
     /// # Cancel safety
     /// This method is cancel safe, but may have ended the previous channel.

@@ -1,8 +1,8 @@
 //! The subscribers on the other shards of a cluster.
 //!
 //! Each shard has a copy of the filters of all others. A publish is matched against them like
-//! against local subscriptions, and queued on the [`Link`] to each shard that needs it. Nothing here
-//! does I/O. The tasks in `mesh` move the messages and the filters.
+//! against local subscriptions, and queued on the [`Link`] to each shard that needs it. Nothing
+//! here does I/O. The tasks in `mesh` move the messages and the filters.
 
 mod filters;
 mod forward;

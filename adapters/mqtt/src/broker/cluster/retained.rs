@@ -1,8 +1,9 @@
 //! Makes the retained messages of all shards converge, in whatever order they get the changes.
 //!
-//! Each change has a version, and the highest wins. A version is a *tick* of a hybrid logical clock,
-//! followed by the number of the shard. Wills have odd ticks, so that one can be placed between two
-//! other changes. A deletion is kept as a *tombstone*, which is a message without a payload.
+//! Each change has a version, and the highest wins. A version is a *tick* of a hybrid logical
+//! clock, followed by the number of the shard. Wills have odd ticks, so that one can be placed
+//! between two other changes. A deletion is kept as a *tombstone*, which is a message without a
+//! payload.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
@@ -137,7 +138,8 @@ impl RetainedMessages {
     /// Gives a version to the will of `client`. Returns `false` if a later message has replaced it.
     ///
     /// If the connection was lost with a gateway, `silent_at` is the last version that is known to
-    /// be earlier. The will then follows that and the client's own messages, and precedes all others.
+    /// be earlier. The will then follows that and the client's own messages, and precedes all
+    /// others.
     pub(crate) fn place_will(
         &self,
         will: &Message,

@@ -1,9 +1,10 @@
 //! Keeps a will that is not retained from following the messages of its client's successor.
 //!
-//! The will of a connection that was lost with a gateway is published seconds later, when the device
-//! may be back under another client ID. A client's first message on the topic of its own will is its
-//! *birth message*, and goes to all shards. A shard that has delivered one skips an identical will
-//! that should have preceded it. Retained wills use the versions of `retained` instead.
+//! The will of a connection that was lost with a gateway is published seconds later, when the
+//! device may be back under another client ID. A client's first message on the topic of its own
+//! will is its *birth message*, and goes to all shards. A shard that has delivered one skips an
+//! identical will that should have preceded it. Retained wills use the versions of `retained`
+//! instead.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -134,7 +134,9 @@ impl InboundChannel {
                 Ok(()) = versions.changed() => {
                     self.send(&ReceiverFrame::Logged(self.mesh.peers.clock()));
                 }
-                result = poll_fn(|cx| self.poll_step(&mut frames, is_open, cx)) => has_more = result?,
+                result = poll_fn(|cx| self.poll_step(&mut frames, is_open, cx)) => {
+                    has_more = result?;
+                }
             }
             if self.mesh.journal.is_fenced() {
                 return Ok(());

@@ -62,8 +62,8 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
 
 /// Moves messages for as long as another shard can take them.
 ///
-/// Only the first of a subscription's concurrent moves may use a shard that cannot deliver now. That
-/// one returns the subscription's number.
+/// Only the first of a subscription's concurrent moves may use a shard that cannot deliver now.
+/// That one returns the subscription's number.
 async fn move_queue(group: GroupHandle, share: Arc<ShareGroup>, is_first: bool) -> Option<u64> {
     let (router, journal) = (&group.router, &group.journal);
     // The other shard reports a full queue instead of dropping the message.

@@ -22,8 +22,8 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// How long the input of a client is still forwarded after a write to it has failed.
 const FINAL_INPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Copies in both directions until the shard closes the channel, the client has not logged in within
-/// `login_timeout`, or a write to the client fails or is blocked for `write_stall`.
+/// Copies in both directions until the shard closes the channel, the client has not logged in
+/// within `login_timeout`, or a write to the client fails or is blocked for `write_stall`.
 ///
 /// `input` has already been read from the client. `logged_in` receives whether the client holds a
 /// permission, and its result is kept until the end.
@@ -69,8 +69,8 @@ pub(crate) async fn relay<T>(
     }
 }
 
-/// Relays the shard's packets until the client has logged in. Returns whether it holds a permission,
-/// and the bytes that follow. Returns `None` if the connection ends first.
+/// Relays the shard's packets until the client has logged in. Returns whether it holds a
+/// permission, and the bytes that follow. Returns `None` if the connection ends first.
 async fn log_in(
     shard: &mut (impl AsyncRead + Unpin),
     client: &mut (impl AsyncWrite + Unpin),

@@ -1,7 +1,8 @@
 //! The topic filters that the other shards have in one listener group.
 //!
-//! Every shard has all filters of the cluster, so their size limits the number of clients. The usual
-//! filter of a device has no `+`, and takes a tenth of the memory in a map that it would in a trie.
+//! Every shard has all filters of the cluster, so their size limits the number of clients. The
+//! usual filter of a device has no `+`, and takes a tenth of the memory in a map that it would in a
+//! trie.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::BuildHasher as _;

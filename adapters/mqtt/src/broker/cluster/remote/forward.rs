@@ -161,7 +161,8 @@ impl Forward {
             && (self.content.is_retained || self.qos() != QoS::AtMostOnce)
     }
 
-    /// Returns whether one of the two shards must have stored the message before it is acknowledged.
+    /// Returns whether one of the two shards must have stored the message before it is
+    /// acknowledged.
     pub(super) fn must_not_be_lost(&self) -> bool {
         self.has_subscribers && !self.is_at_most_once && self.qos() != QoS::AtMostOnce
     }

@@ -1,10 +1,10 @@
 //! The queue of messages for another shard.
 //!
 //! A message stays queued until that shard has reported its result, and is sent again, in order, on
-//! each new channel. Normally its publisher waits for that result. While the shard is *away*, which
-//! means without a channel or silent, the message is *set aside* instead: it is written to this
-//! shard's store, and its publisher continues. It keeps its place in the queue, also at the next
-//! owner of this shard, so no message can overtake it.
+//! each new channel. Normally its publisher waits for that result. While the shard is
+//! *unreachable*, which means without a channel or silent, the message is *set aside* instead: it
+//! is written to this shard's store, and its publisher continues. It keeps its place in the queue,
+//! also at the next owner of this shard, so no message can overtake it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::codec::Publish;
 
 /// The interval at which [`Link::tick`] must be called.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
-/// The most ticks without an answer from a shard that is not away.
+/// The most ticks without an answer from a shard that counts as reachable.
 const MAX_SILENT_TICKS: u32 = 4;
 /// The size of the queue at which publishers pause.
 const CONGESTED_BYTES: usize = 32 << 20;
@@ -37,7 +37,8 @@ const ENTRY_BYTES: usize = 384;
 /// The most messages in flight whose clients no longer wait. It takes the place of the publishers'
 /// windows, so that a backlog does not overflow the queues of the subscribers.
 const ASIDE_WINDOW: usize = 256;
-/// The sequence numbers that a new owner skips, because its predecessor has not stored all of its own.
+/// The sequence numbers that a new owner skips, because its predecessor has not stored all of its
+/// own.
 const OWNER_GAP: u64 = 1 << 32;
 
 /// The number of no session. A route that skips it has its message in this queue already.
@@ -118,7 +119,7 @@ struct State {
     /// The ID and the version of the other shard's last filters in the log.
     confirmed: (u64, u64),
     is_up: bool,
-    is_away: bool,
+    is_unreachable: bool,
     /// Whether the other shard's store is full.
     is_full: bool,
     is_closed: bool,
@@ -146,7 +147,7 @@ impl Link {
             state: Mutex::new(State {
                 // The clock matters only if the store has lost the last number.
                 last: unix_micros(),
-                is_away: true,
+                is_unreachable: true,
                 ..State::default()
             }),
             flags: AtomicU8::new(0),
@@ -159,9 +160,10 @@ impl Link {
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *self.state.lock();
         let result = change(state);
-        let is_refusing = state.is_full || (state.is_away && state.bytes >= self.aside_bytes);
+        let is_refusing =
+            state.is_full || (state.is_unreachable && state.bytes >= self.aside_bytes);
         let flags = (u8::from(state.is_up) * UP)
-            | (u8::from(!state.is_away && !state.is_full) * READY)
+            | (u8::from(!state.is_unreachable && !state.is_full) * READY)
             | (u8::from(state.bytes >= CONGESTED_BYTES) * CONGESTED)
             | (u8::from(is_refusing) * REFUSES_DURABLE)
             | (u8::from(state.bytes >= MAX_BYTES) * REFUSES_ALL);
@@ -203,7 +205,8 @@ impl Link {
     pub(crate) fn unflushed(&self) -> usize {
         let state = self.state.lock();
         let is_safe = |entry: &Entry| entry.row.is_some() || !entry.forward.has_subscribers;
-        let is_flushed = |entry: &&Entry| entry.bytes == 0 || (state.is_away && is_safe(entry));
+        let is_flushed =
+            |entry: &&Entry| entry.bytes == 0 || (state.is_unreachable && is_safe(entry));
         state.entries.len() - state.entries.values().filter(is_flushed).count()
     }
 
@@ -245,7 +248,7 @@ impl Link {
     pub(super) fn push(&self, forward: Forward, completion: Completion) -> JournalToken {
         let (is_once, is_will) = (forward.header.is_once, forward.is_will);
         self.update(|state| {
-            if state.is_away && !forward.is_durable && state.bytes >= self.aside_bytes / 2 {
+            if state.is_unreachable && !forward.is_durable && state.bytes >= self.aside_bytes / 2 {
                 // The rest is kept for persistent subscribers.
                 completion.finish(ForwardResult::Full, None);
                 return JournalToken::COMMITTED;
@@ -294,7 +297,7 @@ impl Link {
             return;
         };
         let forward = &entry.forward;
-        let is_stuck = state.is_away || (state.is_full && forward.is_durable);
+        let is_stuck = state.is_unreachable || (state.is_full && forward.is_durable);
         let may_continue = match (&entry.completion, forward.header.mode) {
             (Some(Completion::Waiter(_)), ForwardMode::Client) => true,
             (Some(Completion::Ticket(_)), _) => {
@@ -467,7 +470,8 @@ impl Link {
                     (state.silent_ticks.saturating_add(1), true);
                 self.has_work.notify_one();
             }
-            if state.silent_ticks > MAX_SILENT_TICKS && !std::mem::replace(&mut state.is_away, true)
+            if state.silent_ticks > MAX_SILENT_TICKS
+                && !std::mem::replace(&mut state.is_unreachable, true)
             {
                 self.set_all_aside(state);
             }
@@ -477,7 +481,7 @@ impl Link {
     /// Reports a sign of life, and whether the shard's store is full.
     pub(crate) fn set_present(&self, is_full: bool) {
         self.update(|state| {
-            (state.silent_ticks, state.is_away) = (0, false);
+            (state.silent_ticks, state.is_unreachable) = (0, false);
             if !std::mem::replace(&mut state.is_full, is_full) && is_full {
                 self.set_all_aside(state);
                 self.has_work.notify_one();
@@ -497,7 +501,7 @@ impl Link {
     /// Ends the channel. Unreliable messages are dropped, and the others are set aside.
     pub(crate) fn set_down(&self) {
         self.update(|state| {
-            (state.is_up, state.is_away, state.is_full) = (false, true, false);
+            (state.is_up, state.is_unreachable, state.is_full) = (false, true, false);
             let entries = state.entries.iter();
             let dropped = entries.filter(|(_, entry)| !entry.forward.is_reliable());
             for sequence in Vec::from_iter(dropped.map(|(sequence, _)| *sequence)) {
