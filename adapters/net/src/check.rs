@@ -39,7 +39,7 @@ pub fn broker(
         if urls.first().is_some_and(|url| !url.tls) {
             report!(out, error "E044" at section.key("tls"),
                 "`tls` is set, but a {plain}:// URL does not use TLS";
-                help: "start the URL with {secure}://, or remove `tls`");
+                help: "start the URL with {secure}:// and use the TLS port, or remove `tls`");
         }
         client_tls(tls, &section.section("tls"), out);
     }
@@ -48,7 +48,8 @@ pub fn broker(
     if let Some(url) = exposed.filter(|_| has_password && !config.allow_plaintext_password) {
         report!(out, error "E023" at section.value("url"),
             "the password would be sent to {} in clear text", url.host;
-            help: "start the URL with {secure}://, or add `allow_plaintext_password = true`");
+            help: "start the URL with {secure}:// and use the TLS port, or add \
+                   `allow_plaintext_password = true`");
     }
     urls
 }

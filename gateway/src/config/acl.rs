@@ -240,9 +240,16 @@ fn check_principals(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagno
             .any(|listener| accepts_principal(&listener))
         {
             let names: Vec<&str> = listeners.iter().map(|listener| &*listener.name).collect();
+            // A rule without principals is an error.
+            let part = if rule.principals.len() > 1 {
+                "it"
+            } else {
+                "this `[[acl]]`"
+            };
             report!(out, warning "W010" at location,
                 "no client of `{}` can log in as {name:?}", names.join("`, `");
-                help: "remove it, or use a listener with {}", required_listener_config(principal.kind()));
+                help: "remove {part}, or use a listener with {}",
+                      required_listener_config(principal.kind()));
         }
     }
 }

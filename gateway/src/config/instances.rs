@@ -153,6 +153,7 @@ fn report_missing_address(
             .iter()
             .find(|scheme| port.is_some() && scheme.port.map(|port| port.to_string()) == port);
         let scheme = by_port.or_else(|| schemes.first().filter(|_| section.has("protocol")));
+        let port = port.or_else(|| scheme?.port.is_none().then(|| "PORT".to_owned()));
         let scheme = scheme.map_or("SCHEME", |scheme| scheme.written);
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         format!("{scheme}://{}{port}", host.unwrap_or("localhost"))
@@ -434,9 +435,13 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
             continue;
         }
         for catch_all in earlier.iter().filter(admits_all).map(|first| json!(first)) {
+            let help = match admits_all(&method) {
+                true => format!("remove {name} or {catch_all} from `auth`"),
+                false => format!("move {catch_all} to the end of `auth`"),
+            };
             report!(out, error "E053" at &location,
                 "{name} is never tried, because {catch_all} admits every client first";
-                help: "move {catch_all} to the end of `auth`");
+                help: "{help}");
         }
         if *method == AuthMethod::UnixPeer && addresses.iter().any(|bind| bind.ip().is_some()) {
             report!(out, error "E054" at location, "\"unix-peer\" works only on a Unix socket";

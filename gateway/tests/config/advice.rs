@@ -1,6 +1,7 @@
 //! Makes typical mistakes in the twelve-line example bridge, and checks that following the help
 //! text fixes them.
 
+use toml::{Table, Value};
 use weida_gateway::config::{Diagnostic, Severity};
 
 use super::{Loaded, assert_valid, diagnostics, load_with, repository_path};
@@ -207,6 +208,11 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     (MQTT_URL, "+cleansession = true", "`mqtt.clean_start`", "+mqtt.clean_start = true"),
     (MQTT_URL, "servers = ['mqtt://localhost']",
         "rename it to `url`", "url = ['mqtt://localhost']"),
+    (TO, "to = { broker = 'rabbit', exchange = 'e', bind = 5 }",
+        "`bind = { queue = ", "to = { broker = 'rabbit', exchange = 'e', bind = { queue = 'q' } }"),
+    (TO, "to = { listener = 5 }", "replace it with `broker = \"nats\"`", "to = { broker = 'nats' }"),
+    (TO, "to = { wieda = '/a' }", "did you mean `weida`?", "+"),
+    (MQTT_URL, "protocol = 'zmq'", "`url = \"tcp://localhost:PORT\"`", "+"),
     (MQTT_URL, "+tls = true", "`mqtts://`", "url = 'mqtts://localhost'"),
     (TO, "to = 'amqp://localhost'", "broker = \"rabbit\"", "+"),
     (TO, "to = 'amqp://elsewhere'", "add a `[[broker]]`", "+"),
@@ -264,4 +270,109 @@ fn no_diagnostic_shows_a_password() {
         let printed = found.to_text(false) + &found.to_json();
         assert!(!printed.contains("hunter2"), "{printed}");
     }
+}
+
+#[test]
+fn advice_for_listeners_ends_the_problem() {
+    let base = "[[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\
+                [[listener]]\nname = 'l'\nprotocol = 'mqtt'\nbind = 'unix:/run/l.sock'\n";
+    let anonymous = "auth = ['anonymous']\n";
+    let unused_rule = format!("{anonymous}[[acl]]\nprincipals = ['user:a']\npublish = ['a']");
+    let cycle = format!(
+        "{anonymous}[[route]]\nname = 'r'\nfrom = {{ listener = 'l', topic = 'in' }}\n\
+         to = {{ listener = 'l', topic = 'out' }}\ndead_letter.to = {{ listener = 'l' }}\n"
+    );
+    let allowed_cycle = format!("{cycle}allow_cycle = true");
+    for (wrong, advice, fixed) in [
+        (
+            "auth = ['unix-peer', 'anonymous']",
+            "remove \"anonymous\" or",
+            anonymous,
+        ),
+        (&*unused_rule, "remove this `[[acl]]`", anonymous),
+        (&*cycle, "`allow_cycle = true`", &*allowed_cycle),
+    ] {
+        let found = diagnostics(check(&format!("{base}{wrong}")));
+        let is_advised = found.iter().any(|entry| entry.help.contains(advice));
+        assert!(is_advised, "{wrong}\n{}", found.to_text(false));
+        let found = diagnostics(check(&format!("{base}{fixed}")));
+        assert!(!found.has_errors(), "{fixed}\n{}", found.to_text(false));
+    }
+}
+
+/// Returns the table `depth` steps along a diagnostic's `path`.
+fn table_at<'a>(root: &'a mut Value, path: &[&str], depth: usize) -> Option<&'a mut Table> {
+    let step = |value: &'a mut Value, part: &&str| match value {
+        Value::Array(items) => {
+            let is_named = |item: &Value| item.get("name").and_then(Value::as_str) == Some(*part);
+            let index = items.iter().rposition(is_named);
+            items.get_mut(index.or_else(|| part.parse().ok())?)
+        }
+        value => value.get_mut(*part),
+    };
+    path[..depth].iter().try_fold(root, step)?.as_table_mut()
+}
+
+/// Follows the start of a help text, if that only sets or removes a key near the diagnostic.
+fn follow(mut root: Value, diagnostic: &Diagnostic) -> Option<Value> {
+    let path = Vec::from_iter(diagnostic.path.split('.'));
+    let (key, help) = (*path.last()?, &*diagnostic.help);
+    let table = table_at(&mut root, &path, path.len() - 1)?;
+    let mut parts = help.split('`');
+    match (parts.next()?, parts.next()) {
+        ("remove it", None) => drop(table.remove(key)?),
+        ("remove ", Some(key)) => drop(table.remove(key)?),
+        (words, None) if words.starts_with("remove it;") => drop(table.remove(key)?),
+        ("write " | "use a value in that range, such as ", Some(assignment)) => {
+            let is_example = ["...", "HEX", "PORT", "NAME", "/events"];
+            let is_example = is_example.iter().any(|word| assignment.contains(word));
+            let mut assignment = assignment.parse::<Table>().ok().filter(|_| !is_example)?;
+            *table.get_mut(key)? = assignment.remove(key)?;
+        }
+        _ => return None,
+    }
+    Some(root)
+}
+
+/// Advice may reveal a problem elsewhere, but must not leave an error at the same key.
+#[test]
+fn simple_advice_for_every_invalid_example_fixes_its_key() {
+    let (mut followed, mut failures) = (0, Vec::new());
+    for file in std::fs::read_dir(repository_path("gateway/tests/check")).expect("the folder") {
+        let path = file.expect("an entry").path();
+        let text = std::fs::read_to_string(&path).expect("a text");
+        let Ok(root) = text.parse::<Table>().map(Value::Table) else {
+            continue;
+        };
+        let found = |root: &Value| diagnostics(check(&toml::to_string(root).expect("a table")));
+        // Loading is slow, so skip the files without such advice.
+        let expected = std::fs::read_to_string(path.with_extension("stderr")).expect("a text");
+        let starts = ["help: remove ", "help: write `", "help: use a value"];
+        if !starts.iter().any(|start| expected.contains(start)) {
+            continue;
+        }
+        let before = found(&root);
+        for diagnostic in before.iter() {
+            let Some(fixed) = follow(root.clone(), diagnostic) else {
+                continue;
+            };
+            followed += 1;
+            let is_left = |entry: &&Diagnostic| {
+                let is_same = |other: &Diagnostic| other.message == entry.message;
+                let is_new = entry.severity == Severity::Error && !before.iter().any(is_same);
+                // These ask for a variable, a password file or more open files next.
+                entry.path == diagnostic.path
+                    && !["E013", "E022", "E070"].contains(&entry.code)
+                    && (is_new || is_same(diagnostic))
+            };
+            for entry in found(&fixed).iter().filter(is_left) {
+                let (file, help) = (path.display(), &diagnostic.help);
+                failures.push(format!("{file}: {help}: {}", entry.message));
+            }
+        }
+    }
+    assert!(
+        followed >= 60 && failures.is_empty(),
+        "{followed}: {failures:#?}"
+    );
 }

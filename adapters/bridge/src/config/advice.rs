@@ -78,7 +78,7 @@ fn with_description(help: String, schema: &Json) -> String {
 
 /// Shows how to write the key, keeping the user's value where it can be converted.
 fn type_help(key: &str, invalid: &InvalidNode, schema: &Json, guess: Option<&str>) -> String {
-    if let ("bind", Value::Integer(port)) = (key, &invalid.value) {
+    if let ("bind", Value::Integer(port), None) = (key, &invalid.value, schema::table(schema)) {
         return format!("write `bind = \"127.0.0.1:{port}\"`");
     }
     let is_array_of_tables = schema["type"] == "array" && schema::table(schema).is_some();

@@ -209,7 +209,8 @@ pub(super) fn groups(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) 
         if rules.any(|rule| rule.applies_to(one) != rule.applies_to(other)) {
             report!(out, error "E029" at second.section.location(),
                 "{pair}, but different ACL rules apply to them";
-                help: "remove `listener` from those `[[acl]]` tables, or {separate}");
+                help: "{separate}, or remove `listener` from those `[[acl]]` tables if they suit \
+                       every listener");
         }
     }
 }

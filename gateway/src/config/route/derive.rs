@@ -214,6 +214,7 @@ impl<'a> RouteLoader<'a> {
             max_message_bytes: route.options.max_message_bytes,
             tenant: route.route.tenant.as_deref().map(str::to_owned),
             cross_tenant: route.options.cross_tenant,
+            allow_cycle: route.options.allow_cycle,
             ..RouteOptions::default()
         };
         let draft = RouteDraft {

@@ -72,10 +72,14 @@ fn find_adapter(
     let keys = ["broker", "listener", "socket"]
         .into_iter()
         .chain(adapter_keys);
-    let key = match keys.filter(|key| section.has(key)).collect::<Vec<_>>()[..] {
+    let key = match keys
+        .clone()
+        .filter(|key| section.has(key))
+        .collect::<Vec<_>>()[..]
+    {
         [key] => key,
         [] => {
-            let misspelled = |key| Some((key, nearest(key, ["broker", "listener"])?));
+            let misspelled = |key| Some((key, nearest(key, keys.clone())?));
             if let Some((key, suggestion)) = section.keys().find_map(misspelled) {
                 report!(out, error "E003" at section.key(key),
                     "unknown key `{key}`"; help: "did you mean `{suggestion}`?");
@@ -100,7 +104,8 @@ fn find_adapter(
     }
     let Some(name) = section.text(key) else {
         report!(out, error "E005" at section.value(key),
-            "`{key}` must be a name in quotes"; help: "write `{}`", example_reference(scope, None, end));
+            "`{key}` must be a name in quotes";
+            help: "replace it with `{}`", example_reference(scope, None, end));
         return None;
     };
     let mut named: Vec<&AnyInstance> = scope.instances.iter().collect();
@@ -115,7 +120,7 @@ fn find_adapter(
     if socket_instances.next().is_some() {
         report!(out, error "E010" at section.value(key),
             "both a listener and a broker are named `{name}`";
-            help: "write `listener = {name:?}` or `broker = {name:?}`");
+            help: "replace it with `listener = {name:?}` or `broker = {name:?}`");
         return None;
     }
     if let Some(instance) = preferred.or_else(|| named.first()) {
@@ -133,7 +138,7 @@ fn find_adapter(
         [role] if !can_name_role(key, role) => {
             let role = role.as_str();
             report!(out, error "E030" at section.key(key),
-                "`{name}` is a {role}, not a {key}"; help: "write `{role} = {name:?}`");
+                "`{name}` is a {role}, not a {key}"; help: "replace it with `{role} = {name:?}`");
         }
         _ => {}
     }

@@ -28,7 +28,7 @@ pub(super) fn link(routes: &mut [RouteConfig], out: &mut Diagnostics) {
         if alternatives.is_empty() {
             report!(out, warning "W015" at location,
                 "`otherwise` has no effect: no other route has the same source";
-                help: "the routes' `from` tables may differ only in their topic filters");
+                help: "remove it, or give another route the same `from` with other topic filters");
         } else if let Some(other) = alternatives.iter().find(|other| competes(route, other)) {
             report!(out, error "E031" at location,
                 "this route and `{}` share one queue, so each would discard the other's messages",
