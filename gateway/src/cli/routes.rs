@@ -102,10 +102,8 @@ fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
     }
     let lines = routes.iter().map(|route| terminal::out(line(route)));
     let code = lines.max().unwrap_or(OK);
-    routes
-        .iter()
-        .filter_map(super::status::unmatched_hint)
-        .for_each(terminal::note);
+    let hints = routes.iter().filter_map(super::status::unmatched_hint);
+    hints.for_each(terminal::note);
     Ok(code)
 }
 

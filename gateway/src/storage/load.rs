@@ -138,19 +138,14 @@ impl Persistence {
     /// Returns the size of all replay histories, in bytes.
     pub(crate) fn history_bytes(&self) -> u64 {
         let routes = self.routes.lock();
-        routes
-            .histories
-            .values()
-            .map(|history| history.stored_bytes())
-            .sum()
+        let histories = routes.histories.values();
+        histories.map(|history| history.stored_bytes()).sum()
     }
 
     /// Returns the [usage](TenantQuota::usage) of each tenant's quota, sorted by tenant.
     pub(crate) fn quota_usage(&self) -> BTreeMap<&str, (u64, u64)> {
         let quotas = self.quotas.iter();
-        quotas
-            .map(|(name, quota)| (&**name, quota.usage()))
-            .collect()
+        BTreeMap::from_iter(quotas.map(|(name, quota)| (&**name, quota.usage())))
     }
 
     /// Keeps the store informed of jumps of the system clock. Never returns.

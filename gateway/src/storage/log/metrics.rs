@@ -62,10 +62,8 @@ impl StoreMetrics {
 
     /// Returns the stored bytes and the free bytes of the disk, as last recorded.
     pub(super) fn usage(&self) -> (u64, u64) {
-        (
-            self.bytes.get().unsigned_abs(),
-            self.free_bytes.get().unsigned_abs(),
-        )
+        let (bytes, free_bytes) = (self.bytes.get(), self.free_bytes.get());
+        (bytes.unsigned_abs(), free_bytes.unsigned_abs())
     }
 
     pub(super) fn record_error(&self, error: &StoreError) {
