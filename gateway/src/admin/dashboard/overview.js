@@ -82,7 +82,7 @@ function cards() {
       `${compact(sum(all.map(droppedTotal)))} since startup`,
       dropped.some(Boolean) && sparkline(dropped, store.sampleCount, "bad"),
     ),
-    card("Pending", compact(pending), "", pending > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
+    card("Queued or in flight", compact(pending), "", pending > 0 ? `oldest: ${time(oldest)}` : "none"),
     card(
       "Dead letters",
       compact(deadLetters),

@@ -31,7 +31,7 @@ export function routeList() {
         ["Filtered", (route) => compact(route.filtered), "number"],
         ["Dropped", (route) => loss(droppedTotal(route)), "number"],
         ["Dead-lettered", (route) => loss(route.dead_lettered), "number"],
-        ["Pending", (route) => compact(pending(route)), "number"],
+        ["Queued", (route) => compact(route.queued), "number"],
         ["p99 latency", (route) => time(route.latency_p99_seconds), "number"],
       ],
       "No routes.",
@@ -152,14 +152,15 @@ function traffic(route, width, unit) {
       ["Dead-lettered", loss(route.dead_lettered)],
       ["Expired", count(route.expired)],
       ["Requeued", count(route.requeued)],
-      ["Pending", count(pending(route))],
+      ["Queued", count(route.queued)],
+      ["In flight", count(route.in_flight)],
       ...(route.lag == null ? [] : [["Lag at the source", count(route.lag)]]),
       ["Unaccounted", count(route.difference)],
       ["Possible duplicates", count(route.duplicates_possible)],
       ["Unconfirmed", count(route.indeterminate)],
       ["p50 latency", time(route.latency_p50_seconds)],
       ["p99 latency", time(route.latency_p99_seconds)],
-      ["Oldest pending message", pending(route) > 0 ? time(route.oldest_age_seconds) : "none"],
+      ["Oldest message", pending(route) > 0 ? time(route.oldest_age_seconds) : "none"],
       ["Spooled to disk", bytes(route.spooled_bytes)],
       ...[
         ["Store", route.spooled_bytes > 0 && fillLevel("store")],
@@ -184,7 +185,7 @@ const undelivered = (topics) =>
   panel(
     "Messages not delivered to individual subscribers",
     null,
-    table("Undelivered messages by topic", topics, (drops) => drops.topic, [
+    table("Dropped copies by topic", topics, (drops) => drops.topic, [
       ["Topic", (drops) => code(drops.topic)],
       ["Slow subscriber", (drops) => count(drops.subscriber_budget)],
       ["Queue full", (drops) => count(drops.subscriber_queue)],
