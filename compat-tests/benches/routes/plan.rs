@@ -47,13 +47,13 @@ pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "MQTT client to client, QoS 0",
         "gateway without a route",
-        2.5,
+        1.3,
         Workload::ClientToClient { qos: 0 },
     ),
     case(
         "MQTT client to client, QoS 1",
         "gateway without a route",
-        2.5,
+        1.3,
         Workload::ClientToClient { qos: 1 },
     ),
     case(
@@ -77,13 +77,13 @@ pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "Mosquitto to NATS subject, QoS 1",
         "mq-bridge",
-        0.8,
+        0.6,
         Workload::BrokerToBroker(Path::MqttToSubject),
     ),
     case(
         "Mosquitto to JetStream stream, QoS 1",
         "mq-bridge",
-        0.8,
+        0.6,
         Workload::BrokerToBroker(Path::MqttToStream),
     ),
     case(
