@@ -70,7 +70,6 @@ pub(crate) struct Session {
     /// Unique number, used as the key in the subscription trie and in the admin API.
     number: u64,
     /// Its principal is the [owner](crate::broker::auth::session_owner).
-    key: SessionKey,
     table_key: TableKey,
     /// Weak, because the router's subscriptions own the session.
     router: Weak<Router>,
@@ -109,7 +108,6 @@ struct LastConnection {
 
 impl Session {
     fn new(
-        key: SessionKey,
         table_key: TableKey,
         outbound: OutboundQueue,
         router: Weak<Router>,
@@ -123,7 +121,6 @@ impl Session {
             std::sync::LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 32)));
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
-            key,
             table_key,
             router,
             deadlines,
@@ -146,11 +143,8 @@ impl Session {
     /// Creates a session that is not in a session table.
     #[cfg(test)]
     pub(crate) fn for_test(id: &str, outbound: OutboundQueue) -> Arc<Self> {
-        let anonymous = weida_bridge::Principal::anonymous();
-        let table_key = TableKey::new("g".into(), None, id.into());
         Arc::new(Self::new(
-            SessionKey::new("g", anonymous, id),
-            table_key,
+            TableKey::for_test(id),
             outbound,
             Weak::new(),
             Arc::default(),
@@ -170,7 +164,7 @@ impl Session {
     }
 
     pub(crate) fn key(&self) -> &SessionKey {
-        &self.key
+        self.table_key.session()
     }
 
     /// Returns the handle that persists this session's changes.
@@ -380,7 +374,7 @@ impl Session {
         let closed = self.outbound().close();
         return_to_groups(closed.into_reassigned());
         if self.has_stored_will.swap(false, Ordering::Relaxed) {
-            let key = StoredKey::of(&self.key);
+            let key = StoredKey::of(self.key());
             self.journal().save_will(key, None);
             self.journal().delete_session(key);
         }
@@ -391,7 +385,7 @@ impl Session {
     /// Stores the will of a session that is not durable. After a crash, the session is restored as
     /// expired, which publishes the will and the event. CONNACK does not wait for this write.
     fn store_will(&self, will: Option<&Will>, record: &SessionRecord<'_>) {
-        let key = StoredKey::of(&self.key);
+        let key = StoredKey::of(self.key());
         self.has_stored_will.store(true, Ordering::Relaxed);
         self.journal().save_will(key, will);
         self.journal().save_session(key, record);

@@ -62,12 +62,13 @@ pub struct Decoder {
     failed_publish: Option<Box<(u8, Bytes)>>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 enum Phase {
     Handshake,
     Open(Version),
     Ended,
-    Failed(Violation),
+    /// Boxed, because every idle connection has a decoder.
+    Failed(Box<Violation>),
 }
 
 impl Decoder {
@@ -106,9 +107,9 @@ impl Decoder {
     /// oversized topic, are not reported here: their packet decodes successfully.
     pub fn decode(&mut self, src: &mut BytesMut) -> Result<Decoded, Violation> {
         match self.phase {
-            Phase::Failed(violation) => {
+            Phase::Failed(ref violation) => {
                 src.clear();
-                Err(violation)
+                Err(**violation)
             }
             Phase::Ended => {
                 // Bytes after DISCONNECT are ignored.
@@ -118,7 +119,7 @@ impl Decoder {
             Phase::Handshake | Phase::Open(_) => {
                 let decoded = self.decode_open(src);
                 if let Err(violation) = decoded {
-                    self.phase = Phase::Failed(violation);
+                    self.phase = Phase::Failed(Box::new(violation));
                 }
                 decoded
             }

@@ -12,6 +12,7 @@
 
 mod established;
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -62,7 +63,7 @@ pub struct Connection {
     /// Set while the payload of an oversized message is being discarded.
     skipper: Option<Box<PayloadSkipper>>,
     /// The size above which the payload of the next packet is discarded.
-    discard_above: Option<usize>,
+    discard_above: Option<NonZeroUsize>,
 }
 
 #[derive(Debug)]
@@ -237,7 +238,8 @@ impl Connection {
                 return self.receive(src, now);
             }
             let limit = usize::try_from(self.limits.max_packet_bytes.get()).unwrap_or(usize::MAX);
-            let mut skipper = PayloadSkipper::new(version, self.discard_above.unwrap_or(limit));
+            let mut skipper =
+                PayloadSkipper::new(version, self.discard_above.map_or(limit, NonZeroUsize::get));
             match skipper.check_next(src) {
                 SizeCheck::Unchanged => self.discard_above = None,
                 SizeCheck::Incomplete => return Ok(None),
@@ -260,7 +262,7 @@ impl Connection {
     /// Discards the payload of the PUBLISH that is being received if the packet is larger than
     /// `max_bytes`. [`receive`](Self::receive) then returns [`Event::TooLarge`].
     pub(crate) fn discard_payload(&mut self, max_bytes: usize) {
-        self.discard_above = Some(max_bytes);
+        self.discard_above = NonZeroUsize::new(max_bytes);
     }
 
     fn decode(&mut self, src: &mut BytesMut, now: Instant) -> Result<Option<Event>, Violation> {

@@ -24,8 +24,8 @@ use crate::broker::session::{
 };
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
-    AuthMethod, ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt,
-    ParsedAclRule, QueueFull, QueueLimits, SessionExpiry,
+    AuthMethod, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt, ParsedAclRule,
+    QueueFull, QueueLimits, SessionExpiry,
 };
 use crate::metrics::ListenerMetrics;
 use crate::state::{ServerLimits, ZeroKeepAlive};
@@ -218,15 +218,7 @@ impl<I> ServerContext<I> {
 impl<I: PublishHandlerFactory> ServerContext<I> {
     /// Returns the key that identifies a session within this listener's group.
     pub(crate) fn table_key(&self, key: &SessionKey) -> TableKey {
-        let principal = match self.config.options.client_id_scope {
-            ClientIdScope::Global => None,
-            ClientIdScope::Principal => Some(key.principal.clone()),
-        };
-        TableKey::new(
-            Arc::clone(&self.group),
-            principal,
-            Arc::clone(&key.client_id),
-        )
+        TableKey::new(key.clone(), self.config.options.client_id_scope)
     }
 
     /// Describes a connection for its session. `remote` is `None` for a session restored from the

@@ -1,9 +1,11 @@
 //! Closes an established connection when its login is no longer valid, or when it has no
 //! permissions and another connection needs its slot.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::info;
 use weida_bridge::BoxFuture;
 use weida_bridge::access::auth::{Permit, Registration, Revocation};
@@ -36,12 +38,14 @@ impl<I> ServerContext<I> {
     }
 }
 
+type Eviction = Pin<Box<WaitForCancellationFutureOwned>>;
+
 /// The login and the connection slot of an established connection.
 pub(crate) struct LoginWatch {
     permit: Permit,
     _registration: Registration,
     /// Completes on eviction. Set while the client has no permissions.
-    eviction: Option<BoxFuture<'static, ()>>,
+    eviction: Option<Eviction>,
     /// Completes when the listener no longer accepts the TLS client.
     certificate: Option<BoxFuture<'static, CertificateRejected>>,
 }
@@ -56,7 +60,7 @@ impl LoginWatch {
         let tls = connection.tls().cloned();
         let lacks_permission = connection.access().is_empty();
         Self {
-            eviction: lacks_permission.then(|| Box::pin(permit.evicted()) as _),
+            eviction: lacks_permission.then(|| Box::pin(permit.evicted())),
             certificate: tls.map(|tls| Box::pin(async move { tls.rejected().await }) as _),
             permit,
             _registration: registration,
@@ -68,13 +72,13 @@ impl LoginWatch {
     pub(super) fn set_has_permission(&mut self, has_permission: bool) {
         if has_permission != self.eviction.is_none() {
             self.permit.logged_in(has_permission);
-            self.eviction = (!has_permission).then(|| Box::pin(self.permit.evicted()) as _);
+            self.eviction = (!has_permission).then(|| Box::pin(self.permit.evicted()));
         }
     }
 
     /// Asks `connection` to close if it was evicted or its certificate is no longer valid.
     pub(super) fn poll(&mut self, connection: &ConnectionHandle, cx: &mut Context<'_>) {
-        let is_evicted = |eviction: &mut BoxFuture<'_, ()>| eviction.as_mut().poll(cx).is_ready();
+        let is_evicted = |eviction: &mut Eviction| eviction.as_mut().poll(cx).is_ready();
         if self.eviction.take_if(is_evicted).is_some() {
             connection.close(DisconnectRequest::Evicted);
         }

@@ -10,7 +10,6 @@ use super::token_bucket::TokenBucket;
 pub(crate) struct RateLimiter {
     /// Boxed, because most connections have no limit.
     buckets: Option<Box<Buckets>>,
-    paused_until: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -18,6 +17,7 @@ struct Buckets {
     messages: Option<TokenBucket>,
     bytes: Option<TokenBucket>,
     on_exceed: OnExceed,
+    paused_until: Option<Instant>,
 }
 
 impl RateLimiter {
@@ -27,10 +27,10 @@ impl RateLimiter {
             messages: rate.messages_per_second.map(|count| bucket(count.as_u64())),
             bytes: rate.bytes_per_second.map(|size| bucket(size.as_u64())),
             on_exceed: rate.on_exceed,
+            paused_until: None,
         });
         Self {
             buckets: buckets.map(Box::new),
-            paused_until: None,
         }
     }
 
@@ -45,17 +45,17 @@ impl RateLimiter {
             bucket.wait(0, now)
         };
         let wait = charge(&mut buckets.messages, 1).max(charge(&mut buckets.bytes, payload_bytes));
-        self.paused_until = wait.map(|wait| now + wait).or(self.paused_until);
+        buckets.paused_until = wait.map(|wait| now + wait).or(buckets.paused_until);
         wait.is_some() && buckets.on_exceed == OnExceed::Disconnect
     }
 
     pub(crate) fn paused_until(&self) -> Option<Instant> {
-        self.paused_until
+        self.buckets.as_ref()?.paused_until
     }
 
     pub(crate) fn tick(&mut self, now: Instant) {
-        if self.paused_until.is_some_and(|until| until <= now) {
-            self.paused_until = None;
+        if let Some(buckets) = &mut self.buckets {
+            buckets.paused_until.take_if(|until| *until <= now);
         }
     }
 }

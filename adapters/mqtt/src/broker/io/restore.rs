@@ -191,7 +191,6 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         let key = self.session_key(&login);
         let mut session = self.sessions.new_session(
             &self.table_key(&key),
-            &key,
             &self.session_settings(login.identity.principal()),
             Some(QueueId::Session(stored.key)),
         );

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use smart_default::SmartDefault;
 
-type Bucket<K, V> = Arc<Vec<(K, V)>>;
+type Bucket<K, V> = Arc<[(K, V)]>;
 
 /// A hash map that is cheap to clone and then modify.
 #[derive(Debug, Clone, SmartDefault)]
@@ -60,13 +60,15 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
             self.grow(hasher);
         }
         let index = self.bucket_of(hasher, &key)?;
-        let bucket = Arc::make_mut(self.buckets.get_mut(index)?);
-        if let Some((_, old)) = bucket.iter_mut().find(|(k, _)| *k == key) {
-            return Some(std::mem::replace(old, value));
+        let bucket = self.buckets.get_mut(index)?;
+        if let Some(found) = bucket.iter().position(|(k, _)| *k == key) {
+            return Some(std::mem::replace(
+                &mut Arc::make_mut(bucket)[found].1,
+                value,
+            ));
         }
-        // Most maps hold one entry, and the next clone drops spare capacity anyway.
-        bucket.reserve_exact(1);
-        bucket.push((key, value));
+        // A snapshot usually shares the bucket, so it would have to be copied anyway.
+        *bucket = bucket.iter().cloned().chain([(key, value)]).collect();
         self.entries += 1;
         None
     }
@@ -79,7 +81,9 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
         let index = self.bucket_of(hasher, key)?;
         let bucket = self.buckets.get_mut(index)?;
         let found = bucket.iter().position(|(k, _)| k.borrow() == key)?;
-        let (_, value) = Arc::make_mut(bucket).swap_remove(found);
+        let mut entries = bucket.to_vec();
+        let (_, value) = entries.swap_remove(found);
+        *bucket = entries.into();
         self.entries -= 1;
         if self.entries == 0 {
             self.buckets = Box::default();
@@ -116,14 +120,14 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
         let old = std::mem::take(&mut self.buckets);
         let mut grown: Vec<Vec<(K, V)>> = (0..count).map(|_| Vec::new()).collect();
         for bucket in old {
-            for (key, value) in Arc::unwrap_or_clone(bucket) {
+            for (key, value) in bucket.iter().cloned() {
                 let index = usize::try_from(hasher.hash_one(&key) % count as u64).unwrap_or(0);
                 if let Some(bucket) = grown.get_mut(index) {
                     bucket.push((key, value));
                 }
             }
         }
-        self.buckets = grown.into_iter().map(Arc::new).collect();
+        self.buckets = grown.into_iter().map(Arc::from).collect();
     }
 }
 

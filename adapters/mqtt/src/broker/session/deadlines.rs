@@ -68,7 +68,7 @@ mod tests {
     use std::time::Duration;
 
     fn key(id: &str) -> TableKey {
-        TableKey::new("g".into(), None, id.into())
+        TableKey::for_test(id)
     }
 
     #[tokio::test(start_paused = true)]

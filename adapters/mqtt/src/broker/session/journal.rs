@@ -329,7 +329,10 @@ impl Journal for NoopJournal {}
 
 /// A journal bound to the queue of one session or shared subscription.
 #[derive(Debug, Clone)]
-pub(crate) struct Persister {
+pub(crate) struct Persister(Arc<BoundJournal>);
+
+#[derive(Debug)]
+struct BoundJournal {
     journal: Arc<dyn Journal>,
     /// `None` if the queue is not durable.
     queue_id: Option<QueueId>,
@@ -343,20 +346,20 @@ impl Default for Persister {
 
 impl Persister {
     pub(crate) fn new(journal: Arc<dyn Journal>, queue_id: Option<QueueId>) -> Self {
-        Self { journal, queue_id }
+        Self(Arc::new(BoundJournal { journal, queue_id }))
     }
 
     pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
-        &self.journal
+        &self.0.journal
     }
 
     /// Returns whether changes are persisted.
-    pub(crate) const fn is_durable(&self) -> bool {
-        self.queue_id.is_some()
+    pub(crate) fn is_durable(&self) -> bool {
+        self.0.queue_id.is_some()
     }
 
     fn session(&self) -> Option<StoredKey> {
-        match self.queue_id {
+        match self.0.queue_id {
             Some(QueueId::Session(key)) => Some(key),
             Some(QueueId::Shared(_)) | None => None,
         }
@@ -367,7 +370,7 @@ impl Persister {
         write: impl FnOnce(&dyn Journal, StoredKey) -> JournalToken,
     ) -> JournalToken {
         self.session().map_or(JournalToken::COMMITTED, |session| {
-            write(&*self.journal, session)
+            write(&*self.0.journal, session)
         })
     }
 
@@ -416,7 +419,7 @@ impl Persister {
         online: bool,
     ) -> JournalToken {
         copy.seq = seq;
-        let Some(queue_id) = self.queue_id else {
+        let Some(queue_id) = self.0.queue_id else {
             let is_shared = matches!(copy.queue_id, Some(QueueId::Shared(_)));
             if !(is_shared && copy.qos == QoS::AtLeastOnce) {
                 self.unstore_copy(copy);
@@ -425,13 +428,13 @@ impl Persister {
         };
         let from = copy.key();
         (copy.queue_id, copy.stored_seq) = (Some(queue_id), seq);
-        self.journal.save_copy(queue_id, copy, from, online)
+        self.0.journal.save_copy(queue_id, copy, from, online)
     }
 
     /// Persists only the copy's sequence number, as if PUBREC had been received.
     pub(crate) fn store_seq_only(&self, copy: &mut MessageCopy, seq: u64) -> JournalToken {
         copy.seq = seq;
-        (copy.queue_id, copy.stored_seq) = (self.queue_id, seq);
+        (copy.queue_id, copy.stored_seq) = (self.0.queue_id, seq);
         self.save_pubrec(copy)
     }
 
@@ -443,7 +446,7 @@ impl Persister {
 
     pub(crate) fn save_pubrec(&self, copy: &MessageCopy) -> JournalToken {
         copy.key().map_or(JournalToken::COMMITTED, |key| {
-            self.journal.save_pubrec(key, &copy.message)
+            self.0.journal.save_pubrec(key, &copy.message)
         })
     }
 
@@ -452,20 +455,22 @@ impl Persister {
         &self,
         copies: RangeInclusive<u64>,
     ) -> Option<BoxFuture<'static, Vec<MessageCopy>>> {
-        self.queue_id
-            .map(|queue_id| self.journal.load_copies(queue_id, copies))
+        self.0
+            .queue_id
+            .map(|queue_id| self.0.journal.load_copies(queue_id, copies))
     }
 
     /// Like [`delete_copy`](Self::delete_copy), for a copy that is not in memory.
     pub(crate) fn delete_stored_copy(&self, seq: u64, content: ContentLocation) {
-        if let Some(queue_id) = self.queue_id {
-            self.journal
+        if let Some(queue_id) = self.0.queue_id {
+            self.0
+                .journal
                 .delete_copy((queue_id, seq), ContentRef::Stored(content));
         }
     }
 
     /// Deletes a completed copy.
     pub(crate) fn delete_copy(&self, copy: &MessageCopy, pubrec_received: bool) {
-        copy.delete_from(&*self.journal, pubrec_received);
+        copy.delete_from(&*self.0.journal, pubrec_received);
     }
 }

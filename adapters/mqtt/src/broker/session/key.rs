@@ -3,38 +3,56 @@
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use weida_bridge::Principal;
+use weida_bridge::{Principal, SessionKey};
+
+use crate::config::ClientIdScope;
 
 /// Random hash keys, because client IDs are attacker-controlled.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Identifies a session. `principal` is `None` if client IDs are unique across principals.
-///
-/// The table, the session and its guard share one allocation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Identifies a session. The table, the session and its guard share one allocation.
+#[derive(Debug, Clone)]
 pub(crate) struct TableKey(Arc<KeyFields>);
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 struct KeyFields {
-    /// Cached hash of the other fields, because each connection looks its key up several times.
+    /// Cached, because each connection looks its key up several times.
     hash: u64,
-    group: Arc<str>,
-    principal: Option<Principal>,
-    client_id: Arc<str>,
+    session: SessionKey,
+    scope: ClientIdScope,
+}
+
+/// Returns the parts of `key` that tell sessions apart in `scope`.
+fn identity(key: &SessionKey, scope: ClientIdScope) -> (&str, Option<&Principal>, &str) {
+    let principal = match scope {
+        ClientIdScope::Global => None,
+        ClientIdScope::Principal => Some(&key.principal),
+    };
+    (&key.listener, principal, &key.client_id)
 }
 
 impl TableKey {
-    pub(crate) fn new(group: Arc<str>, principal: Option<Principal>, client_id: Arc<str>) -> Self {
+    pub(crate) fn new(session: SessionKey, scope: ClientIdScope) -> Self {
+        let hash = HASHER.hash_one(identity(&session, scope));
         Self(Arc::new(KeyFields {
-            hash: HASHER.hash_one((&group, &principal, &client_id)),
-            group,
-            principal,
-            client_id,
+            hash,
+            session,
+            scope,
         }))
     }
 
-    pub(super) fn client_id(&self) -> &str {
-        &self.0.client_id
+    /// Creates the key of an anonymous client in the group `g`.
+    #[cfg(test)]
+    pub(super) fn for_test(client_id: &str) -> Self {
+        Self::new(
+            SessionKey::new("g", Principal::anonymous(), client_id),
+            ClientIdScope::Global,
+        )
+    }
+
+    /// Returns the key that this one was created from. Equal keys may differ in its principal.
+    pub(super) fn session(&self) -> &SessionKey {
+        &self.0.session
     }
 
     /// Returns the key's shard among `count` shards.
@@ -43,6 +61,14 @@ impl TableKey {
         (self.0.hash >> 32) as usize % count
     }
 }
+
+impl PartialEq for TableKey {
+    fn eq(&self, other: &Self) -> bool {
+        identity(&self.0.session, self.0.scope) == identity(&other.0.session, other.0.scope)
+    }
+}
+
+impl Eq for TableKey {}
 
 impl Hash for TableKey {
     fn hash<H: Hasher>(&self, state: &mut H) {

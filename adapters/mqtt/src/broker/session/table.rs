@@ -22,8 +22,8 @@ use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
-    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Session, SessionSlot, SessionSlots,
-    view,
+    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Persister, Session, SessionSlot,
+    SessionSlots, view,
 };
 use crate::broker::router::return_to_groups;
 use crate::broker::store::StoredSession;
@@ -36,7 +36,8 @@ const SHARDS: usize = 16;
 pub(crate) struct SessionTable {
     pub(super) shards: [Mutex<Entries>; SHARDS],
     pub(super) deadlines: Arc<Deadlines>,
-    journal: Arc<dyn Journal>,
+    /// Shared by all sessions that are not durable.
+    pub(super) transient: Persister,
     /// The stored queues whose session rows are lost, until their clients connect.
     pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
     /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
@@ -128,7 +129,7 @@ impl SessionTable {
             ownerless: Mutex::default(),
             stores_all_wills: false,
             interrupted: Mutex::default(),
-            journal,
+            transient: Persister::new(journal, None),
             max_per_principal: limits.max_sessions_per_principal.get().into(),
             takeovers_per_minute: limits.takeovers_per_minute.get(),
             takeover_timeout: Duration::from_secs(5),
@@ -159,7 +160,7 @@ impl SessionTable {
 
     /// Returns the journal that persists sessions.
     pub(crate) fn journal(&self) -> &Arc<dyn Journal> {
-        &self.journal
+        self.transient.journal()
     }
 
     /// Returns the number of sessions, online and offline.
@@ -179,7 +180,7 @@ impl SessionTable {
 
     fn on_due(&self, number: u64, key: &TableKey) {
         let now = Instant::now();
-        let _batch = self.journal.atomic_batch();
+        let _batch = self.journal().atomic_batch();
         let mut shard = self.shard(key);
         let Some(entry) = shard.get_mut(key) else {
             return;
@@ -194,7 +195,7 @@ impl SessionTable {
             let ended = self.remove_session(&mut shard, key);
             drop(shard);
             if let Some(ended) = ended {
-                debug!(claimed_id = ?key.client_id(), "session expired");
+                debug!(claimed_id = ?key.session().client_id, "session expired");
                 ended.finish();
             }
             return;
@@ -467,7 +468,7 @@ impl SessionTable {
     pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
         let mut killed = false;
         for shard in &self.shards {
-            let _batch = self.journal.atomic_batch();
+            let _batch = self.journal().atomic_batch();
             let mut shard = shard.lock();
             let found = shard
                 .iter()
@@ -499,7 +500,7 @@ impl SessionTable {
     pub(crate) fn end_all(&self) {
         for shard in &self.shards {
             let (mut ended, mut wills) = (Vec::new(), Vec::new());
-            let _batch = self.journal.atomic_batch();
+            let _batch = self.journal().atomic_batch();
             let mut shard = shard.lock();
             let mut transient = Vec::new();
             for (key, entry) in &mut *shard {

@@ -311,12 +311,7 @@ impl SessionTable {
     fn create(&self, request: &SessionRequest, first_seq: u64) -> Arc<Session> {
         let durable = request.persistent && request.settings.durable;
         let queue_id = durable.then(|| QueueId::Session(StoredKey::of(&request.key)));
-        let mut session = self.new_session(
-            &request.table_key,
-            &request.key,
-            &request.settings,
-            queue_id,
-        );
+        let mut session = self.new_session(&request.table_key, &request.settings, queue_id);
         session.start_at(first_seq);
         Arc::new(session)
     }
@@ -325,15 +320,16 @@ impl SessionTable {
     pub(crate) fn new_session(
         &self,
         table_key: &TableKey,
-        key: &SessionKey,
         settings: &SessionSettings,
         queue_id: Option<QueueId>,
     ) -> Session {
-        let persister = Persister::new(Arc::clone(self.journal()), queue_id);
+        let persister = match queue_id {
+            Some(_) => Persister::new(Arc::clone(self.journal()), queue_id),
+            None => self.transient.clone(),
+        };
         let metrics = Arc::clone(&settings.metrics);
         let reservation = settings.budget.queue_reservation();
         Session::new(
-            key.clone(),
             table_key.clone(),
             OutboundQueue::new(settings.queue, metrics, reservation, persister.clone())
                 .with_store_quota(queue_id.and_then(|_| settings.store_quota.clone())),

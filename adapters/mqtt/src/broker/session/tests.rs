@@ -87,11 +87,11 @@ impl Fixture {
         user: &str,
         clean_start: bool,
     ) -> Result<SessionGuard, AcquireError> {
-        let (principal, client_id) = (Principal::user(user), Arc::<str>::from("id"));
+        let key = SessionKey::new("g", Principal::user(user), "id");
         let will_publisher: Weak<WillRecorder> = Arc::downgrade(&self.wills);
         let request = SessionRequest {
-            table_key: TableKey::new("g".into(), None, Arc::clone(&client_id)),
-            key: SessionKey::new("g", principal, client_id),
+            table_key: TableKey::new(key.clone(), crate::config::ClientIdScope::Global),
+            key,
             clean_start,
             persistent: true,
             has_evicted: false,
@@ -374,7 +374,7 @@ impl Journal for KeyCheckingJournal {
         let sessions = self.sessions.get().and_then(Weak::upgrade).unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let key = TableKey::new("g".into(), None, "id".into());
+            let key = TableKey::for_test("id");
             let _: Result<(), _> = sender.send(sessions.contains(&key)); // the receiver timed out
         });
         let seen = receiver.recv_timeout(Duration::from_millis(50));
