@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use weida_bridge::adapter::members::GatewayPhase;
 
 use crate::members_log::{Announcement, ShardReport};
-use crate::{Checkpoint, Checkpoints, ClusterError, heartbeat_interval};
+use crate::{Checkpoint, ClusterError, heartbeat_interval};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
