@@ -116,9 +116,9 @@ impl TopicSampler {
 
     /// Keeps `topic` if there is budget left.
     #[inline]
-    pub fn offer(&self, topic: &str) {
+    pub fn offer(&self, topic: impl AsRef<[u8]>) {
         if self.budget.load(Relaxed) > 0 {
-            self.keep(topic);
+            self.keep(&String::from_utf8_lossy(topic.as_ref()));
         }
     }
 

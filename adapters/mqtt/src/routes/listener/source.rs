@@ -203,7 +203,7 @@ impl SessionIngress {
                 inputs.matches.extend(table.iter().map(|(_, index)| *index));
             });
             if !matched {
-                return first.stats.unrouted_topics.offer(publish.topic.as_str());
+                return first.stats.unrouted_topics.offer(name);
             }
             if let Some(inputs) = self
                 .inputs
