@@ -17,7 +17,7 @@ use weida_bridge::cluster::{
     ANY_SEQUENCE, LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog,
 };
 use weida_bridge::metrics::MetricsScope;
-use weida_net::BrokerUrl;
+use weida_net::Disconnect;
 
 use crate::client::{
     ApiError, Broker, ConnectionEvent, JetStreamApi, LibraryConnection, RequestError, ServerNotice,
@@ -108,22 +108,21 @@ impl ClusterLog {
 
     /// Connects to the next server that accepts, so that one that is down does not hide the state
     /// of the others.
-    async fn dial(&self, attempts: &mut usize) -> Result<(BrokerUrl, LibraryConnection), LogError> {
-        let (servers, mut problem) = (self.broker.pool.urls(), String::new());
-        for _ in 0..servers.len().min(MAX_ATTEMPTS) {
-            let url = servers[*attempts % servers.len()].clone();
-            *attempts += 1;
-            let connected = timeout(TIMEOUT, self.broker.connect(&url, &self.metrics)).await;
-            match connected.unwrap_or(Err(weida_net::Disconnect::TIMED_OUT)) {
-                Ok(connection) => return Ok((url, connection)),
-                Err(error) => problem = format!("cannot connect to NATS: {error}"),
-            }
-        }
-        Err(LogError::Unavailable(problem))
-    }
-
     async fn connect(&self, attempts: &mut usize) -> Result<LibraryConnection, LogError> {
-        let (url, mut connection) = self.dial(attempts).await?;
+        let (servers, first) = (self.broker.pool.urls(), *attempts);
+        let (url, mut connection) = loop {
+            let url = &servers[*attempts % servers.len()];
+            *attempts += 1;
+            let connect = self.broker.connect::<LibraryConnection>(url, &self.metrics);
+            match (timeout(TIMEOUT, connect).await).unwrap_or(Err(Disconnect::TIMED_OUT)) {
+                Ok(connection) => break (url, connection),
+                Err(_) if *attempts - first < servers.len().min(MAX_ATTEMPTS) => {}
+                Err(error) => {
+                    let problem = format!("cannot connect to NATS: {error}");
+                    return Err(LogError::Unavailable(problem));
+                }
+            }
+        };
         let server = &connection.server_info;
         if !server.is_at_least(2, 11) || server.max_payload < 2 * MAX_RECORD_BYTES {
             return Err(LogError::Incompatible(format!(

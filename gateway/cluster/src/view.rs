@@ -206,27 +206,21 @@ impl<'a> View<'a> {
     }
 
     pub(crate) fn status(&self, has_joined: bool, problem: Option<String>) -> ClusterStatus {
-        let is_restarted = |old: &Announcement| {
-            let mut running = self.candidates.iter().map(|member| &member.profile);
-            running.any(|new| new.name == old.profile.name && new.address == old.profile.address)
-        };
-        let members = self.members.iter();
-        let members = members
-            .filter(|(member, health)| *health == Health::Responsive || !is_restarted(member));
-        let mut gateways = Vec::from_iter(members.map(|(member, health)| GatewayView {
-            name: member.profile.name.clone(),
-            address: member.profile.address.clone(),
-            is_self: member.id == self.own.id,
-            state: match health {
-                Health::Responsive | Health::Overdue => member.phase,
-                Health::Silent => GatewayPhase::Silent,
-            },
-            shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
-                (self.shards[*index].owner).is_some_and(|(owner, _)| owner.id == member.id)
-            })),
-            problem: self.problem(member.id),
-            notes: member.notes.clone(),
-        }));
+        let mut gateways =
+            Vec::from_iter(self.members.iter().map(|(member, health)| GatewayView {
+                name: member.profile.name.clone(),
+                address: member.profile.address.clone(),
+                is_self: member.id == self.own.id,
+                state: match health {
+                    Health::Responsive | Health::Overdue => member.phase,
+                    Health::Silent => GatewayPhase::Silent,
+                },
+                shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
+                    (self.shards[*index].owner).is_some_and(|(owner, _)| owner.id == member.id)
+                })),
+                problem: self.problem(member.id),
+                notes: member.notes.clone(),
+            }));
         gateways.sort_by(|left, right| left.name.cmp(&right.name));
         ClusterStatus {
             has_joined,
@@ -250,12 +244,20 @@ impl<'a> View<'a> {
             Some((_, report)) => Some(report.position),
             None => reports.clone().map(|report| report.position).max(),
         };
-        let later_copy = self.later_copy(index);
-        let lost = self.is_lost(index).then(|| {
-            let gateway = later_copy.as_ref().unwrap_or(&self.own.profile.name);
+        let copy = |member: &Announcement| member.checkpoints.get(index)?.copy;
+        let running = self
+            .members
+            .iter()
+            .filter(|member| member.1 != Health::Silent);
+        let latest = running
+            .map(|member| member.0)
+            .max_by_key(|member| copy(member));
+        let latest = latest.filter(|_| self.is_lost(index));
+        let later = latest.filter(|latest| copy(latest) > copy(self.own));
+        let lost = latest.map(|latest| {
             format!(
-                "its stream has lost acknowledged records; run `weida-gateway cluster recover` on \
-                 {gateway}"
+                "its stream has lost acknowledged records; run `weida-gateway cluster recover` on {}",
+                latest.profile.name
             )
         });
         ShardView {
@@ -267,18 +269,7 @@ impl<'a> View<'a> {
             lag: standby.map_or(0, |(_, report)| report.lag),
             problem: lost.or_else(|| reports.find_map(|report| report.problem.clone())),
             is_lost: self.is_lost(index),
-            later_copy,
+            later_copy: later.map(|later| later.profile.name.clone()),
         }
-    }
-
-    /// Returns the gateway with the latest copy of a lost shard, if that is later than this one's.
-    fn later_copy(&self, index: usize) -> Option<String> {
-        let copy = |member: &Announcement| member.checkpoints.get(index)?.copy;
-        let running = self
-            .members
-            .iter()
-            .filter(|member| member.1 != Health::Silent);
-        let (latest, _) = running.max_by_key(|member| copy(member.0))?;
-        (self.is_lost(index) && copy(latest) > copy(self.own)).then(|| latest.profile.name.clone())
     }
 }
