@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::Value;
 use tokio::sync::watch;
 
 /// Maximum number of buffered events.
@@ -22,8 +21,8 @@ pub struct Event {
     pub id: u64,
     /// `state`, `rates`, `reload`, `refusal`, `alarm`.
     pub kind: &'static str,
-    /// The JSON payload.
-    pub data: Arc<Value>,
+    /// The payload as JSON text, which takes a fraction of the memory of a parsed value.
+    pub data: Arc<str>,
 }
 
 /// The buffer of recent events.
@@ -45,7 +44,7 @@ struct Ring {
 impl EventLog {
     /// Adds an event, and wakes the subscribers.
     pub fn push(&self, kind: &'static str, data: impl Serialize) {
-        let data = serde_json::to_value(data).unwrap_or_default();
+        let data = serde_json::to_string(&data).unwrap_or_default();
         let mut ring = self.ring.lock();
         ring.last_id += 1;
         let id = ring.last_id;
@@ -61,7 +60,7 @@ impl EventLog {
                 ring.events.remove(index);
             }
         }
-        let data = Arc::new(data);
+        let data = Arc::from(data);
         ring.events.push_back(Event { id, kind, data });
         self.newest.send_replace(id);
     }
@@ -114,7 +113,7 @@ mod tests {
         assert_eq!(events.after(0, usize::MAX).len(), MAX_EVENTS);
         let rest = events.after(newest - 2, usize::MAX);
         assert_eq!(rest.len(), 2);
-        assert_eq!(*rest[1].data, MAX_EVENTS + 2);
+        assert_eq!(*rest[1].data, (MAX_EVENTS + 2).to_string());
     }
 
     /// A dashboard that stays open for hours must not displace other events.
@@ -127,7 +126,7 @@ mod tests {
         }
         let remaining = events.after(0, usize::MAX);
         assert_eq!(remaining.len(), 1 + MAX_RATES);
-        assert_eq!(*remaining[0].data, "first");
-        assert_eq!(*remaining[1].data, 2 * MAX_EVENTS - MAX_RATES);
+        assert_eq!(&*remaining[0].data, r#""first""#);
+        assert_eq!(*remaining[1].data, (2 * MAX_EVENTS - MAX_RATES).to_string());
     }
 }

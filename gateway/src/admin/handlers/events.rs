@@ -98,7 +98,7 @@ fn stream(
             let sse = SseEvent::default()
                 .id(event.id.to_string())
                 .event(event.kind)
-                .data(event.data.to_string());
+                .data(event.data);
             Some((Ok(sse), (state, newest_id, last_seen, ready)))
         },
     )
