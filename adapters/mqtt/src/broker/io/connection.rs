@@ -188,6 +188,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         mut self,
         will: Option<Publish>,
     ) -> ReleasedConnection<I::PublishHandler> {
+        // A shard that moves cannot wait to learn whether the client's front end has failed.
+        #[cfg(feature = "cluster")]
+        if (self.server.router.remote()).is_some_and(|remote| remote.peers().is_stopping()) {
+            self.client_handle.silent_at.get_or_init(|| self.heard_at);
+        }
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
             self.session.persister().save_will(None);
