@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use weida_bridge::cluster::shard_of;
 
 use self::clients::{Client, Step, message, probe_isolation};
-use self::world::{Cluster, Planted, SHARDS, State, World};
+use self::world::{Cluster, Fault, Planted, SHARDS, State, World};
 use crate::codec::QoS;
 
 /// The number of messages of each publisher.
@@ -115,7 +115,12 @@ async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<Vi
             return Err(format!("the clients are stuck after {faults:?}"));
         }
         if is_cluster && faults.len() < 12 {
-            faults.push(cluster.inject_fault().await);
+            let is_chosen = faults.is_empty() && seed.is_multiple_of(3);
+            faults.push(
+                cluster
+                    .inject_fault(is_chosen.then_some(Fault::KillWhenFull))
+                    .await,
+            );
         }
         sleep(world.random_time(100..1500)).await;
     }

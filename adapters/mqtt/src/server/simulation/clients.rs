@@ -198,8 +198,11 @@ impl Client {
     }
 
     fn step(&mut self, world: &World) -> Option<Packet> {
-        let is_waiting =
-            matches!(self.script.front()?, Step::Await(name) if !world.state().done.contains(name));
+        let is_waiting = match self.script.front()? {
+            Step::Await(name) => !world.state().done.contains(name),
+            Step::Subscribe(_) => world.state().defers_subscriptions,
+            Step::Publish(_) => false,
+        };
         if is_waiting || self.unacknowledged.len() >= WINDOW {
             return None;
         }

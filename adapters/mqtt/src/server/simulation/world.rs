@@ -18,7 +18,7 @@ use tokio::io::{
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_bridge::adapter::Process;
@@ -126,6 +126,8 @@ pub(super) struct State {
     /// The number of clients that have not finished their scripts.
     pub(super) unfinished: usize,
     pub(super) is_ending: bool,
+    /// A full store confirms a subscription that a crash then undoes, also on a single gateway.
+    pub(super) defers_subscriptions: bool,
     /// The names of the acknowledged steps.
     pub(super) done: BTreeSet<String>,
     /// The client, topic and payload of each delivery.
@@ -166,6 +168,8 @@ pub(super) struct Cluster {
     fronts: [JoinSet<()>; SHARDS],
     shards: [(JoinSet<()>, CancellationToken); SHARDS],
     epoch: u64,
+    /// When a gateway last stopped responding.
+    lost_at: Instant,
 }
 
 impl World {
@@ -521,6 +525,7 @@ impl Cluster {
             fronts: Default::default(),
             shards: Default::default(),
             epoch: 0,
+            lost_at: Instant::now(),
         };
         for index in (0..SHARDS).filter(|index| is_cluster || *index == 0) {
             cluster.start_gateway(index).await;
@@ -626,8 +631,8 @@ impl Cluster {
         state.fault = fault;
     }
 
-    /// Injects a random fault into the gateway of a random shard, and repairs it.
-    pub(super) async fn inject_fault(&mut self) -> (Fault, usize) {
+    /// Injects the `chosen` or a random fault into the gateway of a random shard, and repairs it.
+    pub(super) async fn inject_fault(&mut self, chosen: Option<Fault>) -> (Fault, usize) {
         self.check();
         let world = Arc::clone(&self.world);
         let (fault, shard) = (FAULTS[world.random(FAULTS.len())], world.random(SHARDS));
@@ -635,8 +640,12 @@ impl Cluster {
         let fault = match world.planted {
             Some(Planted::ReaderTrustsOldFilters) => Fault::Lag,
             Some(_) => Fault::Kill,
-            None => fault,
+            None => chosen.unwrap_or(fault),
         };
+        if matches!(fault, Fault::Kill | Fault::KillWhenFull | Fault::LongPause) {
+            // The order of a will is lost if its shard fails before it has noticed an earlier loss.
+            sleep_until(self.lost_at + IDLE_TIMEOUT + 25 * POLL).await;
+        }
         let owners = world.state().owners;
         let (gateway, duration) = (owners[shard], world.random_time(500..7000));
         let (node, next) = (
@@ -667,7 +676,8 @@ impl Cluster {
                 };
                 let before = world.state().received.len();
                 if fault == Fault::KillWhenFull {
-                    sleep(10 * POLL).await;
+                    world.state().defers_subscriptions = true;
+                    sleep(25 * POLL).await;
                     world.state().fault = Some((Fault::FullStore, gateway));
                     sleep(duration / 3).await;
                     world.state().fault = Some((fault, gateway));
@@ -686,6 +696,7 @@ impl Cluster {
                 tasks.push(std::mem::take(&mut self.fronts[gateway]));
                 node.is_paused.store(true, Ordering::Relaxed);
                 node.is_fenced.store(true, Ordering::Relaxed);
+                self.lost_at = Instant::now();
                 world.state().processes[gateway] = None;
                 if fault != Fault::LongPause {
                     node.dead.cancel();
@@ -699,6 +710,7 @@ impl Cluster {
                     let is_own = |id: &str| owned.contains(&shard_of(id.as_bytes(), SHARDS));
                     let unrecorded = state.received[before..].iter().filter(|it| is_own(&it.0));
                     state.unrecorded.extend(unrecorded.cloned());
+                    state.defers_subscriptions = false;
                 }
                 for shard in owned {
                     self.start_shard(shard, next).await;
