@@ -51,14 +51,14 @@ use super::write::WriteBuffer;
 use crate::broker::session::{
     CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, Reservation, Session, WakeList,
 };
-use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode};
+use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode, Violation};
 use crate::metrics::CloseCause;
 use crate::state::{Connection, Event};
 use backpressure::BlockedAck;
 pub(crate) use close_reason::CloseReason;
 use counters::LocalCounters;
 use final_input::FinalInput;
-pub(crate) use idle::{ActiveConnection, ServedConnection};
+pub(crate) use idle::ServedConnection;
 use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
@@ -322,7 +322,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
                 // A transport protocol error, such as an invalid WebSocket frame.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                    debug!(%error, "closing connection: transport protocol error");
+                    debug!(
+                        parent: &self.client_handle.span(),
+                        %error,
+                        "closing connection: transport protocol error"
+                    );
                     return Err(CloseReason::with_code(
                         CloseCause::Malformed,
                         ReasonCode::MalformedPacket,
@@ -358,8 +362,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 .take_pubacks(&mut self.read.bytes, now, finished);
             self.counters.pubacks_in += pubacks;
             let received = self.connection.receive(&mut self.read.bytes, now);
-            let event = received
-                .map_err(|violation| CloseReason::violation(violation, &self.server.metrics))?;
+            let event = received.map_err(|violation| self.on_violation(violation))?;
             let Some(event) = event else {
                 self.has_buffered_input = false;
                 break;
@@ -368,6 +371,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.on_event(event)?;
         }
         Ok(true)
+    }
+
+    fn on_violation(&self, violation: Violation) -> CloseReason {
+        let _span = self.client_handle.span().entered();
+        CloseReason::violation(violation, &self.server.metrics)
     }
 
     fn on_event(&mut self, event: Event) -> Result<(), CloseReason> {
@@ -426,7 +434,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let written = self.connection.write(packet, self.write.control());
         if let Err(error) = written {
             // The packet is too large for the client even without its optional properties.
-            debug!(%error, "control packet exceeds the client's maximum packet size");
+            debug!(
+                parent: &self.client_handle.span(),
+                %error,
+                "control packet exceeds the client's maximum packet size"
+            );
             return Err(CloseReason::with_code(
                 CloseCause::ProtocolError,
                 ReasonCode::PacketTooLarge,
@@ -537,7 +549,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .withheld_since
             .is_some_and(|since| now >= since + WITHHELD_ACK_TIMEOUT)
         {
-            info!("closing connection so that the client resends unacknowledged messages");
+            info!(
+                parent: &self.client_handle.span(),
+                "closing connection so that the client resends unacknowledged messages"
+            );
             return Err(CloseReason::with_code(
                 CloseCause::Unanswered,
                 ReasonCode::UnspecifiedError,
@@ -549,7 +564,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && let Some(violation) = self.connection.on_timeout(now.into_std())
         {
             self.server.metrics.keepalive_timeouts.add(1);
-            return Err(CloseReason::violation(violation, &self.server.metrics));
+            return Err(self.on_violation(violation));
         }
         Ok(())
     }

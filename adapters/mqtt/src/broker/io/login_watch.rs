@@ -87,7 +87,12 @@ impl LoginWatch {
         {
             self.certificate = None;
             let principal = connection.identity().principal();
-            info!(%principal, %reason, "closing connection: certificate rejected");
+            info!(
+                parent: &connection.span(),
+                %principal,
+                %reason,
+                "closing connection: certificate rejected"
+            );
             connection.close(match reason {
                 CertificateRejected::Expired => DisconnectRequest::Expired,
                 CertificateRejected::Revoked

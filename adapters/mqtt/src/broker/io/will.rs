@@ -143,6 +143,7 @@ fn refuse<I>(server: &ServerContext<I>, owner: &ConnectionHandle, will: &Publish
         .published_in(will.qos, PublishResult::Refused)
         .add(1);
     info!(
+        parent: &owner.span(),
         principal = %owner.identity().principal(),
         topic = ?Untrusted(will.topic.as_str()),
         "will message refused"

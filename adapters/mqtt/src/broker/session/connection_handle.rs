@@ -7,6 +7,7 @@ use arc_swap::{ArcSwap, Guard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
+use tracing::{Span, info_span};
 use weida_bridge::SessionRef;
 use weida_bridge::access::auth::Identity;
 use weida_bridge::adapter::clients::Activity;
@@ -99,6 +100,18 @@ impl ConnectionHandle {
 
     pub(crate) fn session(&self) -> &Arc<Session> {
         &self.session
+    }
+
+    /// Creates the span for a log line about this connection. Keeping one would cost an idle client
+    /// 400 bytes, and creating one for every wake-up would cost as much as a message.
+    pub(crate) fn span(&self) -> Span {
+        info_span!(
+            "connection",
+            listener = %self.info.session_ref.listener,
+            addr = %self.info.peer_addr,
+            session = self.session.number(),
+            claimed_id = ?self.session.key().client_id,
+        )
     }
 
     /// Returns the connection's permissions.

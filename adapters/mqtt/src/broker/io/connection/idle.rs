@@ -17,7 +17,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
-use tracing::{Span, info_span};
 
 use super::super::context::ServerContext;
 use super::super::handler::{PublishHandler, PublishHandlerFactory};
@@ -43,14 +42,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ServedConnection<I: PublishHandlerFactory>(Option<DriverState<I>>);
 
 enum DriverState<I: PublishHandlerFactory> {
-    Active(Box<ActiveConnection<I>>),
+    Active(Box<ConnectionDriver<I>>),
     Idle(Box<IdleConnection<I>>),
-}
-
-/// A driver and the span in which it logs.
-pub(crate) struct ActiveConnection<I: PublishHandlerFactory> {
-    pub(crate) driver: ConnectionDriver<I>,
-    pub(crate) span: Span,
 }
 
 /// The fields of a [`ConnectionDriver`] that outlast an idle period.
@@ -75,48 +68,27 @@ struct IdleConnection<I: PublishHandlerFactory> {
 
 impl<I: PublishHandlerFactory> ServedConnection<I> {
     pub(crate) fn new(driver: ConnectionDriver<I>) -> Self {
-        Self(Some(DriverState::Active(ActiveConnection::new(driver))))
+        Self(Some(DriverState::Active(Box::new(driver))))
     }
 
     /// Serves the client. Returns the driver when the connection has ended.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<(Box<ActiveConnection<I>>, CloseReason)> {
-        let mut active = match self.0.take() {
-            Some(DriverState::Active(active)) => active,
-            Some(DriverState::Idle(idle)) => ActiveConnection::new(idle.into_driver()),
+    ) -> Poll<(Box<ConnectionDriver<I>>, CloseReason)> {
+        let mut driver = match self.0.take() {
+            Some(DriverState::Active(driver)) => driver,
+            Some(DriverState::Idle(idle)) => Box::new(idle.into_driver()),
             None => return Poll::Pending,
         };
-        if let Poll::Ready(close_reason) = active.poll(cx) {
-            return Poll::Ready((active, close_reason));
+        if let Poll::Ready(close_reason) = driver.poll(cx) {
+            return Poll::Ready((driver, close_reason));
         }
-        self.0 = Some(match active.driver.is_idle() {
-            true => DriverState::Idle(Box::new(active.driver.into_idle())),
-            false => DriverState::Active(active),
+        self.0 = Some(match driver.is_idle() {
+            true => DriverState::Idle(Box::new(driver.into_idle())),
+            false => DriverState::Active(driver),
         });
         Poll::Pending
-    }
-}
-
-impl<I: PublishHandlerFactory> ActiveConnection<I> {
-    fn new(driver: ConnectionDriver<I>) -> Box<Self> {
-        let span = Span::none();
-        Box::new(Self { driver, span })
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
-        // Created here, where the span of the handshake has ended and cannot become its parent.
-        if self.span.is_disabled() {
-            self.span = info_span!(
-                "connection",
-                listener = %self.driver.server.name,
-                addr = %self.driver.client_handle.peer_addr(),
-                session = self.driver.session.number(),
-                claimed_id = ?self.driver.session.key().client_id,
-            );
-        }
-        self.span.in_scope(|| self.driver.poll(cx))
     }
 }
 

@@ -88,7 +88,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     fn authorize_unfinished(&mut self) -> Result<(), CloseReason> {
         let access = self.client_handle.access();
         if access.is_empty() {
-            info!("closing connection: large packet from a client without permissions");
+            info!(
+                parent: &self.client_handle.span(),
+                "closing connection: large packet from a client without permissions"
+            );
             return Err(CloseReason::with_code(
                 CloseCause::NotAuthorized,
                 ReasonCode::NotAuthorized,
@@ -111,6 +114,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             return Ok(());
         }
         info!(
+            parent: &self.client_handle.span(),
             bytes = self.read.bytes.len(),
             "closing connection: an unfinished packet has stalled and memory is scarce"
         );

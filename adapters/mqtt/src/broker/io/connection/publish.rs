@@ -439,6 +439,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                     self.session.inbound_qos2().resolve(packet_id, None);
                 }
                 info!(
+                    parent: &self.client_handle.span(),
                     cause = rejection.cause.as_str(),
                     reason = rejection.reason,
                     "closing connection: MQTT 3.1.1 publish refused"
@@ -459,7 +460,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     /// Logs and records a rejected publish. Only the first rejection of each cause is logged at
-    /// info level. The connection's span has the listener and the address.
+    /// info level. The span has the listener and the address.
     fn report_rejection(&mut self, rejection: PublishRejection, topic: Option<&TopicName>) {
         let PublishRejection {
             code,
@@ -481,6 +482,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if self.logged_causes & bit == 0 {
             let principal = self.client_handle.identity().principal();
             info!(
+                parent: &self.client_handle.span(),
                 %principal,
                 topic,
                 cause,
@@ -489,7 +491,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 "publish refused; repeats from this client are logged at debug level"
             );
         } else {
-            debug!(topic, cause, %code, reason = reason, "publish refused");
+            debug!(
+                parent: &self.client_handle.span(),
+                topic,
+                cause,
+                %code,
+                reason = reason,
+                "publish refused"
+            );
         }
         self.logged_causes |= bit;
     }

@@ -210,7 +210,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             Err(SendError::WindowFull(_)) => Ok(WriteResult::Blocked),
             Err(SendError::Encode(error)) => {
                 // Discard the message as if it had been sent. [MQTT-3.1.2-24]
-                debug!(%error, "dropped message that cannot be encoded for the client");
+                debug!(
+                    parent: &self.client_handle.span(),
+                    %error,
+                    "dropped message that cannot be encoded for the client"
+                );
                 let metrics = &self.server.metrics;
                 metrics.too_large_for_peer.add(1);
                 metrics

@@ -89,7 +89,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             (true, true) => {
                 if self.progress_deadline().is_some_and(|at| at <= now) {
-                    info!("closing connection: acknowledgements are blocked by a full route");
+                    info!(
+                        parent: &self.client_handle.span(),
+                        "closing connection: acknowledgements are blocked by a full route"
+                    );
                     return Err(CloseReason::with_code(
                         CloseCause::Unanswered,
                         ReasonCode::UnspecifiedError,

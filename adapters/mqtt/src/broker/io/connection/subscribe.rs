@@ -122,9 +122,23 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let (code, cause) = (HexCode(code), cause.as_str());
         let principal = self.client_handle.identity().principal();
         if self.logged_filters < MAX_LOGGED_FILTERS {
-            info!(%principal, filter, cause, %code, "filter refused");
+            info!(
+                parent: &self.client_handle.span(),
+                %principal,
+                filter,
+                cause,
+                %code,
+                "filter refused"
+            );
         } else {
-            debug!(%principal, filter, cause, %code, "filter refused");
+            debug!(
+                parent: &self.client_handle.span(),
+                %principal,
+                filter,
+                cause,
+                %code,
+                "filter refused"
+            );
         }
         self.logged_filters = self.logged_filters.saturating_add(1);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug};
+use tracing::debug;
 
 use super::super::close::close;
 use super::super::context::ServerContext;
@@ -17,8 +17,7 @@ use super::super::stream::Stream;
 use super::super::tenant::PublishFinisher;
 use super::super::write::WriteBuffer;
 use crate::broker::io::connection::{
-    ActiveConnection, CloseReason, ConnectionDriver, ReleasedConnection, ServedConnection,
-    UnackedPublishes,
+    CloseReason, ConnectionDriver, ReleasedConnection, ServedConnection, UnackedPublishes,
 };
 use crate::broker::session::{ConnectionHandle, DisconnectRequest, SessionGuard};
 use crate::config::WillOnShutdown;
@@ -109,7 +108,7 @@ impl<I: PublishHandlerFactory> ServedClient<I> {
     /// Cancel safe.
     pub(crate) fn serve(
         &mut self,
-    ) -> impl Future<Output = (Box<ActiveConnection<I>>, CloseReason)> {
+    ) -> impl Future<Output = (Box<ConnectionDriver<I>>, CloseReason)> {
         poll_fn(move |cx| self.connection.poll(cx))
     }
 
@@ -117,11 +116,15 @@ impl<I: PublishHandlerFactory> ServedClient<I> {
     /// memory than an idle client should hold.
     pub(crate) fn close(
         self,
-        (active, close_reason): (Box<ActiveConnection<I>>, CloseReason),
+        (driver, close_reason): (Box<ConnectionDriver<I>>, CloseReason),
     ) -> Pin<Box<impl Future<Output = ()>>> {
-        let ActiveConnection { driver, span } = *active;
-        let closed = clean_up(self.server, self.connected, driver, self.stop, close_reason);
-        Box::pin(closed.instrument(span))
+        Box::pin(clean_up(
+            self.server,
+            self.connected,
+            driver,
+            self.stop,
+            close_reason,
+        ))
     }
 }
 
@@ -143,12 +146,16 @@ fn publish_event<I: PublishHandlerFactory>(
 async fn clean_up<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     mut connected: AdmittedClient,
-    driver: ConnectionDriver<I>,
+    driver: Box<ConnectionDriver<I>>,
     stop: CancellationToken,
     close_reason: CloseReason,
 ) {
     connected.gauge.record_close(close_reason.cause);
-    debug!(reason = close_reason.cause.as_str(), "connection ended");
+    debug!(
+        parent: &connected.session_guard.client_handle.span(),
+        reason = close_reason.cause.as_str(),
+        "connection ended"
+    );
     let session = Arc::clone(connected.session_guard.client_handle.session());
     let is_draining = connected.session_guard.client_handle.is_draining();
     let policy = &mut connected.session_guard.on_disconnect;
