@@ -349,6 +349,12 @@ impl Port {
         }
     }
 
+    /// Returns the part of the log that a reader with the planted defect sees while it is cut off.
+    fn planted_bounds(&self) -> Option<Range<u64>> {
+        let is_planted = self.world.planted == Some(Planted::ReaderTrustsOldFilters);
+        self.last_bounds.lock().clone().filter(|_| is_planted)
+    }
+
     async fn reach_log(&self) -> Result<&MemoryLog, LogError> {
         self.travel().await;
         match self
@@ -399,7 +405,15 @@ impl ReplicatedLog for Port {
 
     fn read(&self, from: u64) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         Box::pin(async move {
-            let mut records = self.reach_log().await?.read(from).await?;
+            let mut records = match self.reach_log().await {
+                Ok(log) => log.read(from).await?,
+                Err(error) => {
+                    let end = self.planted_bounds().ok_or(error)?.end;
+                    let mut records = self.world.log.read(from).await?;
+                    records.retain(|(position, _)| *position < end);
+                    records
+                }
+            };
             // The server may lag.
             records.truncate(records.len().saturating_sub(self.world.random(4) / 3));
             self.travel().await;
@@ -411,12 +425,7 @@ impl ReplicatedLog for Port {
         Box::pin(async move {
             let bounds = match self.reach_log().await {
                 Ok(log) => log.bounds().await?,
-                Err(error) => {
-                    let is_planted = self.world.planted == Some(Planted::ReaderTrustsOldFilters);
-                    (self.last_bounds.lock().clone())
-                        .filter(|_| is_planted)
-                        .ok_or(error)?
-                }
+                Err(error) => self.planted_bounds().ok_or(error)?,
             };
             *self.last_bounds.lock() = Some(bounds.clone());
             self.travel().await;
