@@ -472,18 +472,21 @@ async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
         let mut publisher = cluster.client_on(0, "publisher").await;
         publish_numbers(&mut publisher, 0..1).await;
         assert_eq!(consume(&mut witness, 1).await, [0]);
+        witness.subscribe("u", QoS::AtLeastOnce).await;
+        // The blocked copy is only in memory.
+        cluster.disks[1].set_full(true);
         publisher.publish("t", &[1], qos).await;
         assert_eq!(consume(&mut witness, 1).await, [1]);
         first.abort();
         let second = next_channel().await;
         // The result of this message follows any result of the repeated one.
-        witness.subscribe("u", QoS::AtLeastOnce).await;
         let mut other = cluster.client_on(0, "other").await;
         other.publish_acked("u", &[2]).await;
         assert_eq!(consume(&mut witness, 1).await, [2]);
         sleep(QUIET_PERIOD).await;
         cluster.kill_shard(1).await;
         second.abort();
+        cluster.disks[1].set_full(false);
         cluster.start_shard(1).await;
         drop(channels);
         let mut resumed = persistent_client(&cluster, 1).await;

@@ -348,9 +348,7 @@ impl OutboundQueue {
                     self.metrics.queue_dropped(full).add(1);
                     return (reject(copy), JournalToken::COMMITTED);
                 }
-                QueueFull::Block => {
-                    return (self.block(copy, blocked_slot), JournalToken::COMMITTED);
-                }
+                QueueFull::Block => return self.block(copy, blocked_slot),
                 // Drop QoS 0 copies first if that frees the exhausted resource.
                 QueueFull::DropOldestQos0First
                     if (within_limits || offline) && self.drop_oldest_qos0() => {}

@@ -42,8 +42,6 @@ pub(super) enum DeliveryState {
     Done(Outcome),
     /// The copies are queued, and the result waits for their subscribers.
     Waiting(BoxFuture<'static, Outcome>),
-    /// A copy waits for space in a queue, and is not stored until then.
-    Blocked(BoxFuture<'static, Outcome>),
 }
 
 /// The state that the messages of one channel share.
@@ -161,12 +159,12 @@ impl ReceivedMessage<'_> {
             0 => self.floor,
             _ => ForwardResult::Delivered,
         };
-        let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
+        let (blocked, commit, now) = (blocked.into_inner(), self.commit, self.now);
         if blocked.is_none() && behind.is_empty() {
             return DeliveryState::Done((result, commit));
         }
-        let (channel, is_blocked) = (Arc::clone(self.channel), blocked.is_some());
-        let outcome = Box::pin(async move {
+        let channel = Arc::clone(self.channel);
+        DeliveryState::Waiting(Box::pin(async move {
             for subscriber in behind {
                 subscriber.wait(now).await;
                 channel.lock().pauses.charge(now, Instant::now());
@@ -179,14 +177,9 @@ impl ReceivedMessage<'_> {
                 {
                     blocked.abandon();
                 }
-                commit = commit.max(blocked.commit());
             }
             (result, commit)
-        });
-        match is_blocked {
-            true => DeliveryState::Blocked(outcome),
-            false => DeliveryState::Waiting(outcome),
-        }
+        }))
     }
 
     /// Waits for the subscribers like a route's sink on this shard.

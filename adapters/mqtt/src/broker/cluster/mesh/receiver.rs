@@ -42,12 +42,8 @@ const MAX_FAILURES: usize = 16_384;
 struct Received {
     /// The [`MeshState::id`] of that shard, and its last sequence number.
     last: (u64, u64),
-    /// Commits when all messages that are not `blocked` are stored.
+    /// Commits when all of them are stored.
     commit: JournalToken,
-    /// The messages with a blocked copy, and whether they are delivered exactly once.
-    blocked: BTreeMap<u64, bool>,
-    /// Results that wait for subscribers. The sender's queue bounds their number.
-    waiting: FuturesUnordered<BoxFuture<'static, (MessageKey, Outcome)>>,
 }
 
 /// Serves the latest channel of each shard until the mesh stops.
@@ -87,6 +83,7 @@ async fn serve(mesh: Arc<MeshState>, latest: Arc<LatestChannels<Received>>, chan
             output: FrameBuffer::default(),
         })),
         uncommitted: VecDeque::new(),
+        waiting: FuturesUnordered::new(),
         failures: BTreeMap::new(),
         mesh,
     };
@@ -115,6 +112,8 @@ struct InboundChannel {
     state: Arc<Mutex<ChannelState>>,
     /// Results that only wait for the store.
     uncommitted: VecDeque<(JournalToken, u64, ForwardResult)>,
+    /// Results that wait for subscribers. The sender's queue bounds their number.
+    waiting: FuturesUnordered<BoxFuture<'static, (MessageKey, Outcome)>>,
     /// The results of the last messages that were not delivered, with their topics' hashes.
     failures: BTreeMap<u64, (ForwardResult, u64)>,
 }
@@ -126,7 +125,7 @@ impl InboundChannel {
         let mut versions = self.mesh.peers.interest.versions.requested.subscribe();
         versions.mark_changed();
         let (mut output, mut is_open) = (FrameBuffer::default(), true);
-        while is_open || !(self.uncommitted.is_empty() && self.received.waiting.is_empty()) {
+        while is_open || !(self.uncommitted.is_empty() && self.waiting.is_empty()) {
             let mut has_more = false;
             tokio::select! {
                 biased;
@@ -186,13 +185,7 @@ impl InboundChannel {
             }
         }
         drop((transaction, wakes));
-        while let Poll::Ready(Some((key, (result, mut commit)))) =
-            self.received.waiting.poll_next_unpin(cx)
-        {
-            if self.received.blocked.remove(&key.sequence) == Some(true) {
-                commit = commit.max(self.save_positions());
-            }
-            self.received.commit = self.received.commit.max(commit);
+        while let Poll::Ready(Some((key, (result, commit)))) = self.waiting.poll_next_unpin(cx) {
             self.finish(key, result, commit);
         }
         while let Some(&(commit, sequence, result)) = self.uncommitted.front()
@@ -213,24 +206,15 @@ impl InboundChannel {
         }
     }
 
-    /// Stores which messages the next owner must not deliver again.
-    fn save_positions(&self) -> JournalToken {
-        let first_blocked = self.received.blocked.iter().find(|(_, is_once)| **is_once);
-        let link = self.mesh.peers.link(self.shard);
-        link.save_positions(first_blocked.map(|(sequence, _)| *sequence))
-    }
-
     fn on_publish(&mut self, frame: PublishFrame<'_>, wakes: &mut WakeList) {
         let (sequence, is_routed) = (frame.sequence, frame.header.mode != ForwardMode::Client);
         let topic = FxBuildHasher.hash_one(&frame.content.0.topic);
         let (key, is_once) = (MessageKey { sequence, topic }, frame.header.is_once);
-        if self.received.blocked.contains_key(&sequence) {
-            // It came on an earlier channel. Its result follows when the copy is stored.
-            return;
-        }
-        if is_once && !self.mesh.peers.link(self.shard).set_received(sequence) {
+        let mesh = Arc::clone(&self.mesh);
+        let link = mesh.peers.link(self.shard);
+        if is_once && !link.set_received(sequence) {
             // The copies may have come from an earlier owner, and may not be stored yet.
-            return self.finish(key, ForwardResult::Delivered, self.save_positions());
+            return self.finish(key, ForwardResult::Delivered, link.save_positions());
         }
         if sequence <= self.received.last.1 && !is_routed && !frame.is_late {
             // The result was lost with the previous channel.
@@ -253,18 +237,15 @@ impl InboundChannel {
             sinks.wait(version, waker);
         }
         self.received.commit = self.received.commit.max(commit);
-        let is_blocked = matches!(progress, DeliveryState::Blocked(_));
-        if is_blocked {
-            self.received.blocked.insert(sequence, is_once);
-        }
-        if is_once && (is_blocked || commit != JournalToken::COMMITTED) {
+        if is_once && commit != JournalToken::COMMITTED {
             // This is in the same atomic batch as the copies.
-            self.save_positions();
+            link.save_positions();
         }
         match progress {
             DeliveryState::Done((result, commit)) => self.finish(key, result, commit),
-            DeliveryState::Waiting(outcome) | DeliveryState::Blocked(outcome) => {
-                (self.received.waiting).push(Box::pin(async move { (key, outcome.await) }));
+            DeliveryState::Waiting(outcome) => {
+                self.waiting
+                    .push(Box::pin(async move { (key, outcome.await) }));
             }
         }
     }

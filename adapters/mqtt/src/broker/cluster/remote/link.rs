@@ -103,8 +103,6 @@ struct State {
     stored: u64,
     /// The last message from the other shard that had to be delivered exactly once.
     received: u64,
-    /// The first such message that has a blocked copy, which is not stored yet.
-    first_blocked: Option<u64>,
     /// Commits when all rows that this link has written are stored.
     commit: JournalToken,
     bytes: usize,
@@ -236,12 +234,10 @@ impl Link {
         is_new
     }
 
-    /// Stores the last sequence numbers in both directions. The next owner accepts the messages
-    /// from `first_blocked` on again.
-    pub(crate) fn save_positions(&self, first_blocked: Option<u64>) -> JournalToken {
-        let mut state = self.state.lock();
-        state.first_blocked = first_blocked;
-        self.journal.save_link(self.shard, state.positions())
+    /// Stores the last sequence numbers in both directions.
+    pub(crate) fn save_positions(&self) -> JournalToken {
+        let state = self.state.lock();
+        (self.journal).save_link(self.shard, (state.last, state.received))
     }
 
     /// Queues a message, and returns the commit of its row if it is stored.
@@ -277,7 +273,6 @@ impl Link {
 
     /// Writes a message to the store, unless it is there or may be lost.
     fn store(&self, state: &mut State, sequence: u64) {
-        let positions = state.positions();
         let entry = state.entries.get_mut(&sequence);
         let entry = entry.filter(|entry| entry.row.is_none() && entry.forward.must_not_be_lost());
         let Some(entry) = entry else { return };
@@ -286,7 +281,7 @@ impl Link {
         let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
         ciborium::into_writer(&(now, frame), &mut row).expect("it is written into memory");
         let journal = &self.journal;
-        journal.save_link(self.shard, positions);
+        journal.save_link(self.shard, (state.last, state.received));
         state.commit = journal.save_forward(self.shard, sequence, Some(row.into()));
         entry.row = Some(state.commit);
     }
@@ -531,11 +526,6 @@ impl Entry {
 }
 
 impl State {
-    fn positions(&self) -> (u64, u64) {
-        let before_blocked = self.first_blocked.map(|first| first.saturating_sub(1));
-        (self.last, before_blocked.unwrap_or(self.received))
-    }
-
     fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
         let (key, bytes) = (forward.order_key, forward.cost() + ENTRY_BYTES);
         (self.last, self.bytes) = (self.last.max(sequence), self.bytes + bytes);

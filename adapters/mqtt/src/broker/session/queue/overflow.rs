@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 
 use super::{
-    BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, MessageCopy,
-    OutboundQueue, Persister, reject,
+    BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, JournalToken,
+    MessageCopy, OutboundQueue, Persister, reject,
 };
 use crate::config::QueueFull;
 
@@ -72,12 +72,13 @@ impl OutboundQueue {
         }
     }
 
-    /// Blocks the publisher on this copy, or drops the copy if that is not possible.
+    /// Blocks the publisher on this copy, or drops the copy if that is not possible. A blocked copy
+    /// is stored at once, and the token commits then.
     pub(super) fn block(
         &mut self,
         mut copy: MessageCopy,
         blocked_slot: Option<&BlockedPublishSlot>,
-    ) -> EnqueueResult {
+    ) -> (EnqueueResult, JournalToken) {
         let (reservation, persister) = (&mut self.reservation, &self.persister);
         self.blocked.retain(|(copy, registration)| {
             let abandoned = registration.is_abandoned();
@@ -94,14 +95,14 @@ impl OutboundQueue {
         match reserved {
             Some((blocked_slot, payload_reservation)) => {
                 copy.payload_reservation = payload_reservation;
-                self.assign_seq(&mut copy);
+                let commit = self.assign_seq(&mut copy);
                 let blocked = blocked_slot.get_or_init(|| BlockedPublish::new(&self.metrics));
                 self.blocked.push_back((copy, blocked.register()));
-                EnqueueResult::Congested
+                (EnqueueResult::Congested, commit)
             }
             None => {
                 self.metrics.queue_dropped(QueueFull::Block).add(1);
-                reject(copy)
+                (reject(copy), JournalToken::COMMITTED)
             }
         }
     }
