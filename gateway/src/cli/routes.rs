@@ -28,7 +28,7 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Stop reading from a route's source. Buffered messages are still delivered. The pause lasts
+    /// Stop reading from a route's source. Queued messages are still delivered. The pause lasts
     /// until `resume`, or outside a cluster until a restart.
     Pause {
         /// Route name.

@@ -247,7 +247,7 @@ impl Persistence {
                 %route,
                 messages = spool.messages,
                 bytes = spool.bytes,
-                "restored pending messages from the store"
+                "restored queued messages from the store"
             );
         }
         let spool = Spool::new(self.route_store(&mut routes, route), spool);

@@ -134,7 +134,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
         if topic == "in/a" {
             assert_prints(
                 &bridge,
-                "received 0, delivered 0 (0.0/s), waiting 0, dropped 0",
+                "received 0, delivered 0 (0.0/s), queued 0, dropped 0",
             )
             .await;
             send(&mut publisher, 0x32, &publish).await;

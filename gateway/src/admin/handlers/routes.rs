@@ -340,7 +340,7 @@ pub(in crate::admin) async fn apply_action(
     }
 }
 
-/// Stops reading from the route's source. Buffered messages are still delivered. The pause survives
+/// Stops reading from the route's source. Queued messages are still delivered. The pause survives
 /// a reload, and in a cluster also a restart. Without `shard`, it applies to all shards.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),

@@ -91,11 +91,11 @@ impl<'a> Progress<'a> {
                 counters.delivered.saturating_sub(before) as f64 / (now - since).as_secs_f64();
             line += &format!(" ({rate:.*}/s)", usize::from(rate < 10.0));
         }
-        let (waiting, dropped) = (
+        let (queued, dropped) = (
             counters.queued + counters.in_flight,
             counters.dropped.total(),
         );
-        line += &format!(", waiting {waiting}, dropped {dropped}");
+        line += &format!(", queued {queued}, dropped {dropped}");
         let optional_counts = [
             ("dead-lettered", counters.dead_lettered.total()),
             ("returned to the source", counters.requeued),
