@@ -152,7 +152,7 @@ fn back_up_shards(cluster: &Cluster, folder: &Path) -> Result<u8, u8> {
 fn describe(cluster: &Value) -> String {
     let is_sharded = as_array(&cluster["shards"]).len() > 1;
     let keys = ["name", "gateway", "role", "active", "problem"].into_iter();
-    let keys = keys.filter(|key| !cluster[key].is_null() && !(is_sharded && *key == "active"));
+    let keys = keys.filter(|key| !(cluster[key].is_null() || is_sharded && *key == "active"));
     let summary = Vec::from_iter(keys.map(|key| {
         let label = if key == "name" { "cluster" } else { key };
         format!("{label:<9} {}", sanitize(&cluster[key]))

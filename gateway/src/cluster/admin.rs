@@ -140,6 +140,7 @@ fn unavailable(detail: String) -> Problem {
 }
 
 /// Handles the requests for a shard that has started, until it is removed or the task is dropped.
+#[expect(clippy::disallowed_methods, reason = "the handle owns the task")]
 pub(crate) fn serve(
     index: usize,
     network: &ShardNetwork,

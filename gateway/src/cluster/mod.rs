@@ -154,6 +154,7 @@ impl Cluster {
         let ((sender, owned), leave) = (mpsc::channel(self.shards), CancellationToken::new());
         let (running, swept) = (coordinator.run(sender, leave.clone()), Arc::clone(&copies));
         // It has its own task, so that heartbeats do not wait for the event loop.
+        #[expect(clippy::disallowed_methods, reason = "the handle owns the task")]
         let mut member = AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::select! {
                 biased;

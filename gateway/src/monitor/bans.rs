@@ -170,8 +170,8 @@ impl BanList {
         // An operator must be able to ban the client that has filled the store.
         let batch = Batch::new().put(BANS_KEY, row).with_reserve();
         let mut writes = Vec::new();
-        for store in self.stores.lock().values().cloned() {
-            let batch = batch.clone();
+        for store in self.stores.lock().values() {
+            let (store, batch) = (Arc::clone(store), batch.clone());
             writes.push(async move { store.batch(batch).await?.await });
         }
         let results = join_all(writes).await.into_iter();

@@ -148,7 +148,7 @@ impl RouteShared {
         };
         let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
         let run = async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance) };
-        self.released.run_until_cancelled(run).await;
+        self.released.run_until_cancelled(Box::pin(run)).await;
     }
 
     async fn run_replays(&self, storage: &RouteStorage) {

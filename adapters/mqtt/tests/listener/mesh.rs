@@ -463,7 +463,9 @@ async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
             let mut near = channels.recv().await.unwrap();
             let (mut far, theirs) = tokio::io::duplex(1 << 16);
             shard.send(Box::new(theirs)).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await })
+            let mut proxy = tokio::task::JoinSet::new();
+            proxy.spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            proxy
         };
         let ((), first) = tokio::join!(cluster.start_shard(0), next_channel());
         let mut reader = persistent_client(&cluster, 1).await;
@@ -477,7 +479,7 @@ async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
         cluster.disks[1].set_full(true);
         publisher.publish("t", &[1], qos).await;
         assert_eq!(consume(&mut witness, 1).await, [1]);
-        first.abort();
+        drop(first);
         let second = next_channel().await;
         // The result of this message follows any result of the repeated one.
         let mut other = cluster.client_on(0, "other").await;
@@ -485,7 +487,7 @@ async fn blocked_copy_survives_a_new_channel_and_a_crash_of_its_shard() {
         assert_eq!(consume(&mut witness, 1).await, [2]);
         sleep(QUIET_PERIOD).await;
         cluster.kill_shard(1).await;
-        second.abort();
+        drop(second);
         cluster.disks[1].set_full(false);
         cluster.start_shard(1).await;
         drop(channels);
