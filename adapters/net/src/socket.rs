@@ -241,12 +241,13 @@ mod tests {
     async fn blocked_write_strands_neither_the_writer_nor_a_reader_in_another_task() {
         let (socket, mut peer) = batching_pair().await;
         let (mut reader, mut writer) = tokio::io::split(socket);
-        let read = tokio::spawn(async move { reader.read_u8().await.unwrap() });
+        let mut read = tokio::task::JoinSet::new();
+        read.spawn(async move { reader.read_u8().await.unwrap() });
         tokio::task::yield_now().await;
         let (sent, mut received) = (vec![1; 16 << 20], vec![0; 16 << 20]);
         tokio::try_join!(writer.write_all(&sent), peer.read_exact(&mut received)).unwrap();
         assert!(sent == received);
         peer.write_u8(7).await.unwrap();
-        assert_eq!(read.await.unwrap(), 7);
+        assert_eq!(read.join_all().await, [7]);
     }
 }
