@@ -1,5 +1,8 @@
 //! Follows, takes over and hands over shards, as the announcements of all gateways require.
 
+mod members_log;
+mod shard;
+
 use std::collections::BTreeMap;
 use std::convert::identity;
 use std::fmt::Debug;
@@ -18,9 +21,9 @@ use weida_bridge::adapter::members::GatewayPhase;
 use weida_bridge::cluster::ReplicatedLog;
 use weida_bridge::{BoxFuture, Store};
 
-use crate::members_log::Announcement;
+use self::shard::LocalShard;
+use crate::announcement::Announcement;
 use crate::roster::Roster;
-use crate::shard::LocalShard;
 use crate::view::View;
 use crate::{Checkpoints, ClusterError, ClusterStatus, Links, PAUSE, Profile, SHARDS_SETTING};
 

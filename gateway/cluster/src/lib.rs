@@ -33,16 +33,15 @@
 //! unavailable or lost, owners keep serving, and followers still take over. If a shard's log has
 //! lost changes, which [`Checkpoints`] show, the shard has no owner until a [`Restore`].
 
+mod announcement;
 mod checkpoint;
 mod compaction;
 mod coordinator;
-mod members_log;
 mod offline;
 mod owner;
 mod placement;
 mod record;
 mod roster;
-mod shard;
 #[cfg(test)]
 mod simulation;
 mod standby;

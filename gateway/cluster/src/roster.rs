@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::adapter::members::GatewayPhase;
 
-use crate::members_log::{Announcement, ShardReport};
+use crate::announcement::{Announcement, ShardReport};
 use crate::{Checkpoint, ClusterError, heartbeat_interval};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use weida_bridge::adapter::members::{GatewayPhase, GatewayView, ShardView};
 
 use crate::Checkpoints;
-use crate::members_log::{Announcement, Role, ShardReport};
+use crate::announcement::{Announcement, Role, ShardReport};
 use crate::placement::{Assignment, Holders, place};
 use crate::roster::{Health, Roster};
 

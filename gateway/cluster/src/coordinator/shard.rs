@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida_bridge::cluster::{LogError, ReplicatedLog};
 
-use crate::coordinator::Shared;
-use crate::members_log::{Role, ShardReport};
+use super::Shared;
+use crate::announcement::{Role, ShardReport};
 use crate::roster::Roster;
 use crate::{Checkpoints, ClusterError, Member, OwnedShard, PAUSE, Status};
 
