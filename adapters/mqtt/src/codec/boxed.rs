@@ -1,7 +1,6 @@
-//! Boxed message properties, so that a message without properties stays small.
+//! Boxed message properties, so that a message without properties pays for one pointer only.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -12,16 +11,7 @@ use super::{MessageProperties, UserProperties};
 /// Dereferences to `MessageProperties`. A message without properties, such as any 3.1.1 message,
 /// allocates nothing, which keeps [`Publish`](super::Publish) small and cheap to move.
 #[derive(Debug, Clone, Default)]
-pub struct BoxedProperties(Storage);
-
-#[derive(Debug, Clone, Default)]
-enum Storage {
-    #[default]
-    Absent,
-    Owned(Box<MessageProperties>),
-    /// Copied on the first change.
-    Shared(Arc<MessageProperties>),
-}
+pub struct BoxedProperties(Option<Box<MessageProperties>>);
 
 static EMPTY: MessageProperties = MessageProperties {
     payload_is_utf8: None,
@@ -36,20 +26,12 @@ impl BoxedProperties {
     /// Returns `true` if no properties are allocated. Allocated properties may still be empty.
     #[must_use]
     pub const fn is_absent(&self) -> bool {
-        matches!(self.0, Storage::Absent)
+        self.0.is_none()
     }
 
-    /// Returns properties that their clones share until they are changed.
-    pub(crate) fn shared(properties: MessageProperties) -> Self {
-        match properties.is_empty() {
-            true => Self::default(),
-            false => Self(Storage::Shared(Arc::new(properties))),
-        }
-    }
-
-    /// Returns the properties if they are allocated.
+    /// Returns the properties if they are allocated. Never allocates.
     pub fn allocated_mut(&mut self) -> Option<&mut MessageProperties> {
-        (!self.is_absent()).then(|| &mut **self)
+        self.0.as_deref_mut()
     }
 }
 
@@ -57,44 +39,26 @@ impl Deref for BoxedProperties {
     type Target = MessageProperties;
 
     fn deref(&self) -> &MessageProperties {
-        match &self.0 {
-            Storage::Absent => &EMPTY,
-            Storage::Owned(properties) => properties,
-            Storage::Shared(properties) => properties,
-        }
+        self.0.as_deref().unwrap_or(&EMPTY)
     }
 }
 
 /// Allocates the properties if needed, unlike [`allocated_mut`](BoxedProperties::allocated_mut).
 impl DerefMut for BoxedProperties {
     fn deref_mut(&mut self) -> &mut MessageProperties {
-        match self.0 {
-            Storage::Absent => {
-                self.0 = Storage::Owned(Box::default());
-                self.deref_mut()
-            }
-            Storage::Owned(ref mut properties) => properties,
-            Storage::Shared(ref mut properties) => Arc::make_mut(properties),
-        }
+        self.0.get_or_insert_default()
     }
 }
 
 impl From<MessageProperties> for BoxedProperties {
     fn from(properties: MessageProperties) -> Self {
-        match properties.is_empty() {
-            true => Self::default(),
-            false => Self(Storage::Owned(Box::new(properties))),
-        }
+        Self((properties != EMPTY).then(|| Box::new(properties)))
     }
 }
 
 impl From<BoxedProperties> for MessageProperties {
     fn from(boxed: BoxedProperties) -> Self {
-        match boxed.0 {
-            Storage::Absent => Self::default(),
-            Storage::Owned(properties) => *properties,
-            Storage::Shared(properties) => Arc::unwrap_or_clone(properties),
-        }
+        boxed.0.map(|properties| *properties).unwrap_or_default()
     }
 }
 
@@ -109,19 +73,6 @@ impl Eq for BoxedProperties {}
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn changing_shared_properties_does_not_change_their_clones() {
-        let first = BoxedProperties::shared(MessageProperties {
-            message_expiry_secs: Some(1),
-            ..MessageProperties::default()
-        });
-        let mut second = first.clone();
-        assert!(std::ptr::eq(&*first, &*second));
-        second.allocated_mut().unwrap().message_expiry_secs = None;
-        assert_eq!(first.message_expiry_secs, Some(1));
-        assert!(second.is_empty());
-    }
 
     #[test]
     fn absent_and_empty_are_the_same() {

@@ -55,7 +55,6 @@ impl PublishConverter {
     }
 
     /// Converts a message, or returns the outcome and reason to fail its delivery with.
-    #[inline]
     pub(super) fn publish(
         &mut self,
         envelope: &Envelope,
@@ -141,17 +140,16 @@ impl PublishConverter {
         }
         // The Payload Format Indicator is checked against each payload.
         let cacheable = cacheable && omitted == 0 && properties.payload_is_utf8.is_none();
-        if !cacheable {
-            return properties.into();
+        let properties = BoxedProperties::from(properties);
+        if cacheable {
+            self.last_properties = Some(CachedProperties {
+                headers: envelope.headers.clone(),
+                via: envelope.via.clone(),
+                content_type: envelope.content_type.clone(),
+                peer: envelope.peer,
+                properties: properties.clone(),
+            });
         }
-        let properties = BoxedProperties::shared(properties);
-        self.last_properties = Some(CachedProperties {
-            headers: envelope.headers.clone(),
-            via: envelope.via.clone(),
-            content_type: envelope.content_type.clone(),
-            peer: envelope.peer,
-            properties: properties.clone(),
-        });
         properties
     }
 }

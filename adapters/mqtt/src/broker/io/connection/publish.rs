@@ -270,9 +270,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             let (id, version) = (&self.session.key().client_id, remote.peers().next_version());
             Some(WillMark::new(&will.payload, id, version, false))
         });
-        // Borrowing `now` keeps the closure small enough to be moved without `memcpy`.
         let make_message =
-            || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
+            move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
         let mut behind = Vec::new();
         let publication = PublishContext {
