@@ -651,8 +651,11 @@ impl Cluster {
             Some(_) => Fault::Kill,
             None => chosen.unwrap_or(fault),
         };
-        if matches!(fault, Fault::Kill | Fault::KillWhenFull | Fault::LongPause) {
-            // The order of a will is lost if its shard fails before it has noticed an earlier loss.
+        if matches!(
+            fault,
+            Fault::Kill | Fault::KillWhenFull | Fault::LongPause | Fault::Move
+        ) {
+            // The order of a will is lost if a shard ends before it has noticed an earlier loss.
             sleep_until(self.lost_at + IDLE_TIMEOUT + 25 * POLL).await;
         }
         let owners = world.state().owners;
