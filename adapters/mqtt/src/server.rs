@@ -31,7 +31,6 @@ use crate::broker::io::{
 use crate::broker::router::StoredQueues;
 use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
-use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
 use crate::metrics::{CloseCause, ListenerMetrics};
@@ -227,8 +226,7 @@ impl ServerTask {
             }
         };
         update_resenders(&mut route_tasks);
-        let sys_server = Arc::clone(&server);
-        route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
+        route_tasks.spawn(Arc::clone(&server).publish_sys_topics(stop.clone()));
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;

@@ -15,6 +15,7 @@
 //! | `frames` | The encoding on the channels of `relay` and `mesh` |
 //! | `forwarded` | A connection's publishes that wait for other shards |
 //! | `balance` | Moves the messages of shared subscriptions between shards |
+//! | `statistics` | Collects the counts of all shards for the `$SYS` topics |
 
 mod balance;
 mod forwarded;
@@ -25,6 +26,7 @@ mod relay;
 mod remote;
 mod retained;
 mod router;
+mod statistics;
 mod wills;
 
 use std::sync::Arc;

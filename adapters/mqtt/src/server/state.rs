@@ -27,7 +27,7 @@ use crate::broker::replies::PendingReplies;
 use crate::broker::router::StoredQueues;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
-use crate::broker::sys::SysTopics;
+use crate::broker::sys::{self, SysTopics};
 use crate::broker::{GroupHandle, ListenerRole, is_primary, is_shard};
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
@@ -185,29 +185,35 @@ impl ServerState {
         }
     }
 
-    /// Returns a `$SYS` publisher for each listener group that enables one.
-    pub(super) fn sys_topics(&self) -> Vec<SysTopics> {
-        let contexts = self.current_contexts();
-        let mut groups: Vec<SysTopics> = Vec::new();
-        for context in contexts
-            .iter()
-            .filter(|context| context.config.options.mqtt.sys_topics)
-        {
-            let is_same_group = |group: &SysTopics| Arc::ptr_eq(&group.router, &context.router);
-            if groups.iter().any(is_same_group) {
-                continue;
+    /// Publishes the `$SYS` topics until `stop` is cancelled.
+    pub(super) async fn publish_sys_topics(self: Arc<Self>, stop: CancellationToken) {
+        let groups = || self.sys_topics();
+        let publish = async {
+            #[cfg(feature = "cluster")]
+            if let Some(shard) = &self.shard {
+                let publish = sys::run(groups, || shard.fetch_counts());
+                tokio::join!(publish, shard.serve_counts(groups));
+                return;
             }
-            let members = contexts
-                .iter()
-                .filter(|other| Arc::ptr_eq(&other.router, &context.router));
-            groups.push(SysTopics {
-                router: Arc::clone(&context.router),
-                listeners: members
-                    .map(|context| Arc::clone(&context.metrics))
-                    .collect(),
-            });
-        }
-        groups
+            sys::run(groups, || std::future::ready(Vec::new())).await;
+        };
+        stop.run_until_cancelled(publish).await;
+    }
+
+    /// Returns a `$SYS` publisher for each listener group that enables one.
+    fn sys_topics(&self) -> Vec<SysTopics> {
+        let contexts = self.current_contexts();
+        let describe = |group: &ListenerGroup| {
+            let members = contexts.iter();
+            let members = members.filter(|member| Arc::ptr_eq(&member.router, &group.router));
+            let is_enabled = (members.clone()).any(|member| member.config.options.mqtt.sys_topics);
+            is_enabled.then(|| SysTopics {
+                name: Arc::clone(&group.name),
+                router: Arc::clone(&group.router),
+                listeners: members.map(|member| Arc::clone(&member.metrics)).collect(),
+            })
+        };
+        self.groups().values().filter_map(describe).collect()
     }
 
     /// Builds the state of each listener. An existing listener keeps its metrics and limiters, and

@@ -21,8 +21,8 @@ use weida_mqtt::config::{QueueFull, Reassign};
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, Disk, TestCluster, egress, envelope, eventually, persistent_config,
-    persistent_options, push_route,
+    Client, ConnectOptions, Disk, TestCluster, advance_clock, allow, egress, envelope, eventually,
+    persistent_config, persistent_options, push_route,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
@@ -1025,4 +1025,36 @@ async fn mirror_corrects_a_value_that_it_resent_before_a_change_arrived() {
         cluster.start_shard(1).await;
         assert_eq!(next().await, payload);
     }
+}
+
+/// Lets the statistics be published until `reader` receives `expected`.
+async fn wait_for_statistic(reader: &mut Client, expected: &str) {
+    let mut values = Vec::new();
+    for _ in 0..5 {
+        advance_clock(Duration::from_secs(10)).await;
+        let value = reader.next_message().await.payload;
+        if value == expected {
+            return;
+        }
+        values.push(value);
+    }
+    panic!("expected {expected}, but received {values:?}");
+}
+
+#[tokio::test]
+async fn sys_topics_count_the_clients_of_all_available_shards() {
+    let mut config = persistent_config();
+    config.listeners[0].options.mqtt.sys_topics = true;
+    config.acl = vec![allow("anonymous", &["#"], &["$SYS/#"])];
+    let mut cluster = TestCluster::start(config, 3).await;
+    let mut clients = Vec::new();
+    for (shard, name) in [(0, "a"), (2, "b"), (2, "c")] {
+        clients.push(cluster.client_on(shard, name).await);
+    }
+    let mut reader = cluster.client_on(1, "reader").await;
+    let topic = "$SYS/gateway/clients/connected";
+    reader.subscribe(topic, QoS::AtMostOnce).await;
+    wait_for_statistic(&mut reader, "4").await;
+    cluster.kill_shard(2).await;
+    wait_for_statistic(&mut reader, "2").await;
 }
