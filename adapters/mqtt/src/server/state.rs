@@ -16,8 +16,8 @@ use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
 use super::tenants::Tenants;
-#[cfg(feature = "cluster")]
 use crate::broker::acl::RecentRules;
+#[cfg(feature = "cluster")]
 use crate::broker::cluster::{LocalShard, Mesh};
 use crate::broker::io::{
     self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
