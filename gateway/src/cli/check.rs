@@ -70,7 +70,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     if arguments.print_default {
         return terminal::out(default_file(&registry::adapters()).trim_end());
     }
-    let mut input = config_input(global.running_config_file());
+    let mut input = config_input(global.file_or_demo());
     input.allow_overcommit = arguments.allow_overcommit;
     let (config, report) = match load(&input) {
         Ok((config, mut report)) => {

@@ -215,6 +215,11 @@ fn config_input(file: PathBuf) -> ConfigInput {
     ConfigInput::from_process(file, registry::adapters())
 }
 
+/// Returns the path of the configuration that `quickstart` writes to `folder`.
+fn generated_file(folder: &str) -> PathBuf {
+    Path::new(folder).join(DEFAULT_FILE)
+}
+
 /// Returns whether the admin socket of the configuration in `file` accepts a connection.
 fn is_running(file: &Path) -> bool {
     let socket = || admin_location(&config_input(file.to_owned())).socket;
@@ -227,16 +232,21 @@ impl GlobalArgs {
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])
     }
 
-    /// Returns the configuration file of a running gateway. Also checks the files that `quickstart`
-    /// generates below the working directory and inside a container.
+    /// Returns the configuration file, or else the one that `quickstart` generates inside a
+    /// container or below the working directory.
+    fn file_or_demo(&self) -> PathBuf {
+        let [image, demo] = [IMAGE_DATA_DIR, QUICKSTART_DATA_DIR].map(generated_file);
+        self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), image, demo])
+    }
+
+    /// Returns the configuration file of the gateway that admin commands talk to. A demo that runs
+    /// below the working directory comes before an installed gateway.
     fn running_config_file(&self) -> PathBuf {
-        let [demo, image] = [QUICKSTART_DATA_DIR, IMAGE_DATA_DIR]
-            .map(|folder| Path::new(folder).join(DEFAULT_FILE));
-        let mut files = vec![DEFAULT_FILE.into(), SYSTEM_FILE.into(), image];
-        // A demo that has ended must not hide the installed gateway.
-        let position = if is_running(&demo) { 1 } else { files.len() };
-        files.insert(position, demo);
-        self.find_file(&files)
+        let demo = generated_file(QUICKSTART_DATA_DIR);
+        match is_running(&demo) {
+            true => self.find_file(&[DEFAULT_FILE.into(), demo]),
+            false => self.file_or_demo(),
+        }
     }
 
     fn find_file(&self, candidates: &[PathBuf]) -> PathBuf {
@@ -271,7 +281,7 @@ impl GlobalArgs {
     /// Loads the configuration without the secrets and files that a command does not use. See
     /// [`load_offline`].
     fn load(&self, needed: &[&str]) -> Result<Config, u8> {
-        let input = config_input(self.running_config_file());
+        let input = config_input(self.file_or_demo());
         load_offline(&input, needed).map_err(|errors| terminal::invalid(&errors))
     }
 }

@@ -113,7 +113,7 @@ fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -
 
 /// Returns the configuration's only password file, which need not exist yet.
 fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
-    let files = credential_files(&config_input(global.running_config_file()))
+    let files = credential_files(&config_input(global.file_or_demo()))
         .map_err(|errors| terminal::invalid(&errors))?;
     match &files[..] {
         [file] => Ok(file.clone()),

@@ -124,7 +124,7 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
     if !arguments.is_offline() {
         terminal::note(format!(
             "no gateway is running; testing {}",
-            global.running_config_file().display()
+            global.file_or_demo().display()
         ));
     }
     let config = global.load(&[".protobuf.", ".lookup."])?;
