@@ -25,14 +25,18 @@ use crate::route::RouteHandle;
 const MAX_SIMILAR: usize = 3;
 /// The most topics that one sampler collects per second.
 const MAX_SAMPLES: usize = 256;
-/// About how many topics are sampled per second at one source, and how many comparisons are made.
-const MAX_WORK: usize = 1024;
+/// About how many topics the routes of one source collect per second.
+const MAX_SOURCE_SAMPLES: usize = 1024;
+/// About how often a topic is compared with a filter per second and source.
+const MAX_COMPARISONS: usize = 512;
 /// The number of recent rejections whose names are compared.
 const RECENT_REJECTIONS: usize = 32;
 /// How long a route matches nothing before that is logged, unless a similar topic is seen earlier.
 const LOG_DELAY: Duration = Duration::from_secs(30);
 /// The keys of `from` that name a source without topic filters.
-const NAME_KEYS: &str = "queue address weida stream bucket exchange topic";
+const NAME_KEYS: [&str; 7] = [
+    "queue", "address", "weida", "stream", "bucket", "exchange", "topic",
+];
 
 /// A hint for a route that has matched no message since it started, or since a reload changed its
 /// `from` or `when`.
@@ -54,7 +58,7 @@ pub(super) struct MatchWatch {
     since: Instant,
     /// The route's counts of received and filtered messages at that time.
     baseline: (u64, u64),
-    /// The similar topics, each after its distance.
+    /// The edit distances and names of the similar topics.
     similar: BTreeSet<(usize, String)>,
     is_logged: bool,
 }
@@ -91,10 +95,10 @@ impl MatchWatch {
         let has_filters = !(source.filters.is_empty() && source.prefixes.is_empty());
         for &topic in topics {
             let distance = |pattern: &&str| match source.prefixes.is_empty() {
-                true => similarity(source.syntax, pattern, topic),
+                true => edit_distance(source.syntax, pattern, topic),
                 false => {
                     let start = &topic[..topic.floor_char_boundary(pattern.len())];
-                    similarity(source.syntax, pattern, start)
+                    edit_distance(source.syntax, pattern, start)
                 }
             };
             // Another route may have taken a matching message from a shared queue.
@@ -117,14 +121,14 @@ fn patterns(config: &RouteConfig) -> Vec<&str> {
     let mut patterns = Vec::from_iter(filters.map(String::as_str));
     patterns.retain(|filter| !filter.is_empty() && Some(*filter) != source.syntax.wildcards()[1]);
     if let Some(from) = config.from.as_ref().filter(|_| patterns.is_empty()) {
-        patterns.extend(NAME_KEYS.split(' ').find_map(|key| from.section.text(key)));
+        patterns.extend(NAME_KEYS.iter().find_map(|key| from.section.text(key)));
     }
     patterns
 }
 
 /// Returns the number of edits after which the first levels of `topic` would match `filter`, if that
 /// is few for the filter's length. Case and leading separators are ignored.
-fn similarity(syntax: &TopicSyntax, filter: &str, topic: &str) -> Option<usize> {
+fn edit_distance(syntax: &TopicSyntax, filter: &str, topic: &str) -> Option<usize> {
     let ([one, rest], separator) = (syntax.wildcards(), syntax.separator().to_string());
     let [filter, topic] = [filter, topic].map(|name| name.trim_start_matches(&*separator));
     let expected = Vec::from_iter(syntax.split(filter).filter(|level| Some(*level) != rest));
@@ -137,8 +141,12 @@ fn similarity(syntax: &TopicSyntax, filter: &str, topic: &str) -> Option<usize> 
         }
     }
     let join = |levels: &[&str]| levels.join(&*separator).to_lowercase();
-    let distance = |count: usize| osa_distance(&join(&expected), &join(&levels[..count]));
-    let edits = (1..=levels.len()).map(distance).min();
+    let expected = join(&expected);
+    let characters = expected.chars().count();
+    let starts = (1..=levels.len()).map(|count| join(&levels[..count]));
+    // The difference in length is a lower bound, which keeps long topics from costing time.
+    let starts = starts.filter(|start| start.chars().count().abs_diff(characters) * 2 < length);
+    let edits = starts.map(|start| osa_distance(&expected, &start)).min();
     edits.filter(|edits| *edits * 2 < length)
 }
 
@@ -186,7 +194,7 @@ impl GatewayState {
             let budget = if silent.is_empty() { 0 } else { MAX_SAMPLES };
             let mut topics = Vec::<Box<str>>::new();
             for stats in routes.iter().map(|route| route.stats()) {
-                let share = budget.min(MAX_WORK.div_ceil(routes.len()));
+                let share = budget.min(MAX_SOURCE_SAMPLES.div_ceil(routes.len()));
                 topics.extend(stats.received_topics.take(share));
                 topics.extend(stats.unrouted_topics.take(budget));
             }
@@ -203,7 +211,8 @@ impl GatewayState {
             }
             // The order of a hash set differs each time, so all topics get their turn.
             let topics = HashSet::<_>::from_iter(topics.iter().map(|topic| &**topic));
-            let limit = MAX_WORK.div_ceil(silent.len().max(1));
+            let filters = silent.iter().map(|route| patterns(route.config()).len());
+            let limit = MAX_COMPARISONS.div_ceil(filters.sum::<usize>().max(1));
             let topics = Vec::from_iter(topics.into_iter().take(limit));
             for route in silent {
                 if let Some(watch) = watches.get_mut(route.id()) {
@@ -252,7 +261,7 @@ mod tests {
             ("plant/#", "", None),
         ] {
             assert_eq!(
-                similarity(&syntax, filter, topic),
+                edit_distance(&syntax, filter, topic),
                 expected,
                 "{filter} {topic}"
             );
