@@ -89,9 +89,9 @@ pub(super) struct WriterThread {
     free_bytes: u64,
     /// The size limit, as last read from `config`.
     max_bytes: u64,
-    /// The smallest size of the store since `max_bytes` changed. If a lowered limit is below it,
-    /// the reserve starts here instead, because draining the store needs the reserve.
-    smallest_bytes: u64,
+    /// Where the reserve starts while the store is above a lowered limit, because draining needs
+    /// the reserve. It is the smallest size of the store since the limit changed.
+    reserve_base: u64,
     /// When the disk last had no space for a write. A quota does not show in `free_bytes`.
     disk_full_at: Option<Instant>,
     full_logged_at: Option<Instant>,
@@ -108,7 +108,7 @@ impl WriterThread {
             config,
             free_bytes: u64::MAX,
             max_bytes: 0,
-            smallest_bytes: 0,
+            reserve_base: 0,
             disk_full_at: None,
             full_logged_at: None,
             is_failing: false,
@@ -242,9 +242,13 @@ impl WriterThread {
     fn append(&mut self, requests: &[Request], results: &mut Vec<Result<(), StoreError>>) {
         let stored = self.log.reader().usage().bytes;
         let max_bytes = self.config.max_bytes.load(Ordering::Relaxed);
-        let has_changed = std::mem::replace(&mut self.max_bytes, max_bytes) != max_bytes;
-        if has_changed || stored < self.smallest_bytes {
-            self.smallest_bytes = stored;
+        let has_changed = match std::mem::replace(&mut self.max_bytes, max_bytes) {
+            // At startup, only a store beyond its reserve shows that the limit was lowered.
+            0 => stored > Batch::new().with_reserve().size_limit(max_bytes),
+            previous => previous != max_bytes,
+        };
+        if has_changed || stored < self.reserve_base {
+            self.reserve_base = stored;
         }
         let mut upper_bound = stored;
         let fitting = requests.iter().take_while(|Request { batch, .. }| {
@@ -278,7 +282,7 @@ impl WriterThread {
 
     fn size_limit(&self, batch: &Batch) -> u64 {
         batch.size_limit(match batch.may_use_reserve() {
-            true => self.max_bytes.max(self.smallest_bytes),
+            true => self.max_bytes.max(self.reserve_base),
             false => self.max_bytes,
         })
     }

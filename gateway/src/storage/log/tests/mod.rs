@@ -201,6 +201,20 @@ async fn size_limit_changes_while_the_store_is_open() {
 }
 
 #[tokio::test]
+async fn restart_does_not_renew_the_reserve() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut settings = settings(StoreEngine::Log, folder.path());
+    settings.max_bytes = 10_000;
+    let reserved = |key| Batch::new().with_reserve().put(key, vec![7; 400]);
+    let store = open(&settings);
+    put(&*store, "a", 9999).await.unwrap();
+    store.batch(reserved("b")).await.unwrap().await.unwrap();
+    drop(store);
+    let error = open(&settings).batch(reserved("c")).await.unwrap_err();
+    assert_eq!(error.kind(), "full");
+}
+
+#[tokio::test]
 async fn nearly_full_disk_rejects_only_growth() {
     let folder = tempfile::tempdir().unwrap();
     let mut settings = settings(StoreEngine::Log, folder.path());
