@@ -1,8 +1,8 @@
 //! A running route: its engine, its storage and its current configuration.
 //!
-//! [`RouteShared`] lives as long as the route's name is in use. A reload that changes the route
-//! creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its messages and
-//! counters.
+//! [`RouteShared`] lives until the route is removed and has no messages left. A reload that changes
+//! the route creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its
+//! messages and counters.
 
 mod orphan;
 pub(crate) mod registry;

@@ -619,6 +619,7 @@ impl RouteTable for ComponentRoutes {
         let key = EngineKey::with_spool(name.clone());
         if let Some(orphan) = self.registry.known.lock().remove(&key) {
             orphan.route.set_stopped(false);
+            orphan.route.released.cancel();
         }
         Some(Box::new(QueueStore::open(persistence, name)))
     }
