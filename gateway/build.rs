@@ -1,4 +1,4 @@
-//! Passes the linker two options that halve the resident memory of an optimized gateway on Linux.
+//! Passes the linker options that halve the resident memory of an optimized gateway on Linux.
 //! A linker or C library that lacks an option builds the same program without it.
 
 use std::path::Path;
@@ -11,8 +11,8 @@ fn main() {
         return;
     }
     let (sources, out) = (variable("CARGO_MANIFEST_DIR"), variable("OUT_DIR"));
-    // Linux maps code in blocks of 64 KiB. Without an order, nearly half of the blocks contain a
-    // function that runs at startup. `link/update` writes the script, and needs the map for that.
+    // Linux maps code in blocks of 64 KiB. In the default order, nearly half of the blocks contain
+    // a function that runs at startup. `link/update` writes the script, and needs the map for that.
     let mut options = vec![
         format!("-T{sources}/link/startup.ld"),
         format!("-Wl,-Map={out}/link.map"),
@@ -36,6 +36,11 @@ fn variable(name: &str) -> String {
 /// relocations would link, but not start.
 fn loads_packed_relocations() -> bool {
     const MARKER: &[u8] = b"GLIBC_ABI_DT_RELR";
+    let flags = variable("CARGO_ENCODED_RUSTFLAGS");
+    if flags.contains("linker=") || flags.contains("sysroot") {
+        // The C library may not be the one that the compiler below reports.
+        return false;
+    }
     let linker = env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
     let output = Command::new(linker)
         .arg("-print-file-name=libc.so.6")
