@@ -31,7 +31,7 @@ const MAX_FILE_BYTES: u64 = MIB;
 const MAX_FILES: usize = 256;
 
 /// The errors about secrets, certificates, other files and the size of the machine.
-const MACHINE_CODES: [&str; 10] = [
+const ENVIRONMENT_ERRORS: [&str; 10] = [
     "E012", "E013", "E025", "E026", "E027", "E046", "E052", "E060", "E070", "E071",
 ];
 
@@ -147,7 +147,8 @@ pub fn load_offline(input: &ConfigInput, needed: &[&str]) -> Result<Config, Diag
     }
     let config = build(&root, input, files, &mut out);
     out.retain(|entry| {
-        !MACHINE_CODES.contains(&entry.code) || needed.iter().any(|key| entry.path.contains(key))
+        !ENVIRONMENT_ERRORS.contains(&entry.code)
+            || needed.iter().any(|key| entry.path.contains(key))
     });
     match out.has_errors() {
         true => Err(out),

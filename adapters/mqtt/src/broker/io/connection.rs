@@ -118,7 +118,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
     /// The cluster's clock for retained messages when the client last sent something.
     #[cfg(feature = "cluster")]
-    heard_at: u64,
+    received_at: u64,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
     reauth: Option<Box<reauth::PendingChallenge>>,
@@ -191,7 +191,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         // A shard that moves cannot wait to learn whether the client's front end has failed.
         #[cfg(feature = "cluster")]
         if (self.server.router.remote()).is_some_and(|remote| remote.peers().is_stopping()) {
-            self.client_handle.silent_at.get_or_init(|| self.heard_at);
+            self.client_handle
+                .silent_at
+                .get_or_init(|| self.received_at);
         }
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
@@ -336,7 +338,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 // error, the client may long have reconnected through another gateway.
                 #[cfg(feature = "cluster")]
                 Poll::Ready(Err(_)) => {
-                    self.client_handle.silent_at.get_or_init(|| self.heard_at);
+                    self.client_handle
+                        .silent_at
+                        .get_or_init(|| self.received_at);
                     return Err(CloseReason::LOST);
                 }
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
@@ -344,7 +348,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             #[cfg(feature = "cluster")]
             {
-                self.heard_at = self.server.router.clock();
+                self.received_at = self.server.router.clock();
             }
         }
         self.has_buffered_input = true;

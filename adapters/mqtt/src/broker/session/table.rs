@@ -293,7 +293,7 @@ impl SessionTable {
         if session.has_ended() {
             on_disconnect.expiry_secs = 0;
         }
-        // Needed only if the driver never ran. Otherwise it has already done this.
+        // Needed if the driver never ran, or was aborted while idle. Otherwise it has done this.
         let shared = session
             .outbound()
             .on_disconnect(VecDeque::new(), VecDeque::new());

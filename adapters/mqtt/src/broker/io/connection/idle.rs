@@ -33,10 +33,10 @@ use super::{CloseReason, ConnectionDriver, UnackedPublishes};
 use crate::broker::session::{CommitWaiter, ConnectionHandle, ReceiverLimits, WakeList};
 use crate::state::Connection;
 
-/// A connection is busy after this many passes with traffic and no [`IDLE_TIMEOUT`] between them.
+/// A connection is busy after this many passes with traffic and no [`BUSY_TIMEOUT`] between them.
 const BUSY_PASSES: u8 = 16;
 /// The time without traffic after which a connection is no longer busy.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An established connection. `None` while it is polled, and after it has ended.
 pub(crate) struct ServedConnection<I: PublishHandlerFactory>(Option<DriverState<I>>);
@@ -55,7 +55,7 @@ struct IdleConnection<I: PublishHandlerFactory> {
     login_watch: LoginWatch,
     handler: I::PublishHandler,
     #[cfg(feature = "cluster")]
-    heard_at: u64,
+    received_at: u64,
     rate_limiter: RateLimiter,
     pacing: Pacing,
     timer: Option<Pin<Box<Sleep>>>,
@@ -103,7 +103,7 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             login_watch: self.login_watch,
             handler: self.handler,
             #[cfg(feature = "cluster")]
-            heard_at: self.heard_at,
+            received_at: self.received_at,
             rate_limiter: self.rate_limiter,
             pacing: self.pacing,
             timer: self.timer,
@@ -158,7 +158,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let idle = IdleConnection {
             handler: server.handlers.open(&client_handle),
             #[cfg(feature = "cluster")]
-            heard_at: server.router.clock(),
+            received_at: server.router.clock(),
             rate_limiter: RateLimiter::new(client_handle.access().rate(), now),
             server,
             stream,
@@ -189,7 +189,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
 
     /// Counts a pass that has read or written.
     pub(super) fn record_traffic(&mut self) {
-        if self.now >= self.traffic_at + IDLE_TIMEOUT {
+        if self.now >= self.traffic_at + BUSY_TIMEOUT {
             self.recent_passes = 0;
         }
         self.recent_passes = self.recent_passes.saturating_add(1);
@@ -198,7 +198,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
 
     /// Returns when a busy connection becomes idle, unless it has more traffic.
     pub(super) fn busy_until(&self) -> Option<Instant> {
-        let until = self.traffic_at + IDLE_TIMEOUT;
+        let until = self.traffic_at + BUSY_TIMEOUT;
         (self.recent_passes >= BUSY_PASSES && self.now < until).then_some(until)
     }
 
@@ -242,7 +242,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             login_watch: self.login_watch,
             handler: self.handler,
             #[cfg(feature = "cluster")]
-            heard_at: self.heard_at,
+            received_at: self.received_at,
             rate_limiter: self.rate_limiter,
             pacing: self.pacing,
             timer: self.timer,
