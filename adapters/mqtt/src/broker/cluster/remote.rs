@@ -14,7 +14,6 @@ mod rounds;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -33,6 +32,8 @@ use self::link::{Link, WHOLE_SHARD};
 use self::result::Completion;
 pub(crate) use self::result::{ForwardResult, Forwarded};
 use self::rounds::Rounds;
+#[cfg(test)]
+pub(super) use self::tests::unix_micros;
 use super::wills::{Births, WillMark};
 use crate::broker::router::{FanOut, Message, ShareGroup};
 use crate::broker::session::{Journal, JournalToken};
@@ -427,8 +428,9 @@ impl RemoteGroup {
     }
 }
 
+#[cfg(not(test))]
 pub(super) fn unix_micros() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
+    (std::time::UNIX_EPOCH.elapsed()).map_or(0, |elapsed| elapsed.as_micros() as u64)
 }
 
 /// Returns the numbers of the bits that are set.
@@ -438,4 +440,15 @@ fn shards_in(mut mask: u64) -> impl Iterator<Item = usize> {
         mask &= mask - 1;
         Some(shard)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    /// Replaces the system clock with the virtual time of a test.
+    pub(crate) fn unix_micros() -> u64 {
+        thread_local!(static START: Instant = Instant::now());
+        (1 << 50) + START.with(Instant::elapsed).as_micros() as u64
+    }
 }

@@ -39,6 +39,7 @@ impl LocalShard {
         let mut answers = FuturesUnordered::new();
         loop {
             tokio::select! {
+                biased;
                 Some(_) = answers.next() => {}
                 Some(channel) = channels.recv() => answers.push(answer(channel, groups())),
                 else => return,

@@ -53,6 +53,7 @@ impl Deadlines {
             let next = self.due.lock().first_key_value().map(|((at, _), _)| *at);
             match next {
                 Some(at) => tokio::select! {
+                    biased;
                     () = sleep_until(at) => {}
                     () = self.earlier.notified() => {}
                 },

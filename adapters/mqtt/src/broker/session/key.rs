@@ -1,6 +1,6 @@
 //! The key of the session table.
 
-use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 
 use weida_bridge::{Principal, SessionKey};
@@ -8,7 +8,11 @@ use weida_bridge::{Principal, SessionKey};
 use crate::config::ClientIdScope;
 
 /// Random hash keys, because client IDs are attacker-controlled.
-static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+#[cfg(not(test))]
+static HASHER: LazyLock<std::hash::RandomState> = LazyLock::new(Default::default);
+/// Gives the sessions the same order in every run of a simulation.
+#[cfg(test)]
+static HASHER: LazyLock<rustc_hash::FxBuildHasher> = LazyLock::new(Default::default);
 
 /// Identifies a session. The table, the session and its guard share one allocation.
 #[derive(Debug, Clone)]

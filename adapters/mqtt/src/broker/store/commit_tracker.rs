@@ -49,9 +49,7 @@ impl CommitTracker {
 
     /// Collects all wakers. Those that still have to wait register again.
     pub(super) fn wake_all(&mut self, wakers: &mut PendingWakers) {
-        wakers
-            .0
-            .extend(std::mem::take(&mut self.waiting).into_values());
+        wakers.0.extend(std::mem::take(&mut self.waiting));
     }
 
     /// Marks a position as done and collects the wakers that this unblocks.
@@ -63,7 +61,7 @@ impl CommitTracker {
         while let Some(first) = self.waiting.first_entry()
             && first.key().0 <= committed
         {
-            wakers.0.push(first.remove());
+            wakers.0.push(first.remove_entry());
         }
     }
 
@@ -109,11 +107,13 @@ impl CommitTracker {
 /// Wakers to invoke after the lock is released.
 #[derive(Debug, Default)]
 #[must_use = "the wakers must be invoked"]
-pub(super) struct PendingWakers(Vec<Waker>);
+pub(super) struct PendingWakers(Vec<((u64, u64), Waker)>);
 
 impl PendingWakers {
-    pub(super) fn wake(self) {
-        self.0.into_iter().for_each(Waker::wake);
+    /// Wakes in an order that does not depend on that of the rows in a hash table.
+    pub(super) fn wake(mut self) {
+        self.0.sort_unstable_by_key(|(key, _)| *key);
+        self.0.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
 

@@ -307,8 +307,8 @@ impl StoreScanner<'_> {
     async fn sessions(
         &mut self,
         stopped_at: u64,
-    ) -> Result<HashMap<StoredKey, StoredSession>, StoreError> {
-        let mut sessions = HashMap::new();
+    ) -> Result<BTreeMap<StoredKey, StoredSession>, StoreError> {
+        let mut sessions = BTreeMap::new();
         // A session's spare needs no repair, because every connection writes it again.
         let (rows, _) = self
             .table_with_spares::<SessionRow<'static>>(Table::Session)
@@ -448,7 +448,7 @@ impl CopyLoader<'_> {
     async fn add(
         &mut self,
         store: &dyn Store,
-        sessions: &mut HashMap<StoredKey, StoredSession>,
+        sessions: &mut BTreeMap<StoredKey, StoredSession>,
         table: Table,
         key: &[u8],
         row: QueueRow<'static>,

@@ -70,6 +70,7 @@ pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: ServiceListener) 
     let mut answers = FuturesUnordered::new();
     loop {
         tokio::select! {
+            biased;
             // The other shard repeats a request that has failed.
             Some(_) = answers.next() => {}
             Some(channel) = channels.recv() => answers.push(answer(&mesh, channel)),

@@ -107,6 +107,7 @@ pub(super) async fn run(mesh: Arc<MeshState>, log: Arc<dyn ReplicatedLog>) {
         }
     };
     tokio::select! {
+        biased;
         never = filter_log.run() => match never {},
         () = expire => {}
     }
@@ -206,7 +207,7 @@ impl FilterLog {
             }
         }
         self.changes_left = left;
-        interest.versions.requested.send_replace(version);
+        interest.versions.requested.raise(version);
         let until = Instant::now() + CONFIRM_TIMEOUT;
         // The receiver lives as long as this.
         let _: Result<(), _> = self.logged.send((version, until)).await;

@@ -52,14 +52,15 @@ pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: ServiceListener) 
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
+            biased;
             () = mesh.stop.cancelled() => break,
-            Some(channel) = channels.recv() => {
-                tasks.spawn(serve(Arc::clone(&mesh), Arc::clone(&latest), channel));
-            }
             Some(ended) = tasks.join_next() => {
                 if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
                     std::panic::resume_unwind(panic);
                 }
+            }
+            Some(channel) = channels.recv() => {
+                tasks.spawn(serve(Arc::clone(&mesh), Arc::clone(&latest), channel));
             }
         }
     }
@@ -122,15 +123,15 @@ impl InboundChannel {
     /// Runs until the channel fails, or until the mesh has stopped and all results are sent.
     async fn run(&mut self, mut frames: FrameReader<Channel>) -> io::Result<()> {
         let mut stopped = std::pin::pin!(self.mesh.stop.clone().cancelled_owned());
-        let mut versions = self.mesh.peers.interest.versions.requested.subscribe();
-        versions.mark_changed();
+        let (logged, mut next) = (Arc::clone(&self.mesh.peers.interest.versions.requested), 0);
         let (mut output, mut is_open) = (FrameBuffer::default(), true);
         while is_open || !(self.uncommitted.is_empty() && self.waiting.is_empty()) {
             let mut has_more = false;
             tokio::select! {
                 biased;
                 () = &mut stopped, if is_open => is_open = false,
-                Ok(()) = versions.changed() => {
+                version = logged.wait(next) => {
+                    next = version + 1;
                     self.send(&ReceiverFrame::Logged(self.mesh.peers.clock()));
                 }
                 result = poll_fn(|cx| self.poll_step(&mut frames, is_open, cx)) => {

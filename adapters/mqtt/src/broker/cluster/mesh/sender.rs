@@ -77,6 +77,7 @@ async fn send(
             continue;
         }
         tokio::select! {
+            biased;
             () = link.has_work.notified() => {}
             () = mesh.wait_for_store(commit), if commit != JournalToken::COMMITTED => {}
         }

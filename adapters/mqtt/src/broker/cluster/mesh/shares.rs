@@ -43,6 +43,7 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
             }
         }
         tokio::select! {
+            biased;
             Some(first) = moves.next() => if let Some(number) = first {
                 moving.remove(&number);
             },
