@@ -1,22 +1,28 @@
 //! Runs three gateways with the real relays, sessions and mesh in virtual time, under random faults.
 //!
 //! The same clients also run against a single gateway without faults, and must see the same. A seed
-//! fixes the faults and the latencies. The order of tasks within one instant can still vary.
-//! `WEIDA_SEEDS` sets the number of runs, and `WEIDA_SEED` the first.
+//! fixes the whole run, so the broker must not use `select!` without `biased`, a `watch` channel
+//! with several waiters, or the order of a hash table to decide which task runs next.
+//!
+//! `WEIDA_SEEDS` sets the number of runs, and `WEIDA_SEED` the first. `WEIDA_FAULTS=Kill,Move`
+//! replaces the random faults, and `WEIDA_TRACE=1` prints what the clients see.
 
 mod clients;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher as _;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustc_hash::FxBuildHasher;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use weida_bridge::cluster::shard_of;
 
 use self::clients::{Client, Step, message, probe_isolation};
-use self::world::{Cluster, Fault, Planted, SHARDS, State, World};
+use self::world::{Cluster, FAULTS, Fault, Planted, SHARDS, State, World};
 use crate::codec::QoS;
 
 /// The number of messages of each publisher.
@@ -24,6 +30,30 @@ const MESSAGES: usize = 200;
 
 /// What the clients have seen: for each client and publisher, the messages in their order.
 type View = BTreeMap<(String, String), Vec<String>>;
+
+/// The clients and the faults of a run.
+struct Scenario {
+    publishers: fn() -> Vec<Client>,
+    /// If it is empty, the faults are random.
+    faults: Vec<Fault>,
+    planted: Option<Planted>,
+}
+
+impl Default for Scenario {
+    fn default() -> Self {
+        let names = std::env::var("WEIDA_FAULTS").unwrap_or_default();
+        let parse = |name| {
+            FAULTS
+                .into_iter()
+                .find(|fault| format!("{fault:?}") == name)
+        };
+        Self {
+            publishers,
+            faults: Vec::from_iter(names.split_terminator(',').map(|name| parse(name).unwrap())),
+            planted: None,
+        }
+    }
+}
 
 fn id_on(shard: usize, name: &str) -> String {
     let mut ids = (0..).map(|number| format!("{name}-{number}"));
@@ -90,9 +120,24 @@ fn publishers() -> Vec<Client> {
     clients
 }
 
+/// Returns so many devices that some use each pair of a gateway and a shard.
+fn devices() -> Vec<Client> {
+    let device = |n: usize| {
+        let (reconnects, retain) = (!n.is_multiple_of(3), n.is_multiple_of(2));
+        let name = if reconnects { "back" } else { "gone" };
+        let kind = if retain { "" } else { "/live" };
+        Client::device(format!("s/{name}{n}{kind}"), reconnects, retain)
+    };
+    (0..60).map(device).collect()
+}
+
 /// Runs all clients to their end, and returns what they have seen or what went wrong.
-async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<View, String> {
-    let world = World::new(seed, planted);
+async fn run(
+    world: Arc<World>,
+    scenario: &Scenario,
+    seed: u64,
+    is_cluster: bool,
+) -> Result<View, String> {
     let (mut cluster, mut tasks) = (Cluster::start(&world, is_cluster).await, JoinSet::new());
     let mut start = async |clients: Vec<Client>| {
         for client in clients {
@@ -101,7 +146,7 @@ async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<Vi
         sleep(Duration::from_secs(3)).await;
     };
     start(subscribers()).await;
-    start(publishers()).await;
+    start((scenario.publishers)()).await;
     for shard in (0..SHARDS).filter(|_| is_cluster) {
         tasks.spawn(probe_isolation(
             Arc::clone(&world),
@@ -110,17 +155,19 @@ async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<Vi
         ));
     }
     let (started, mut faults) = (Instant::now(), Vec::new());
-    while world.state().unfinished > 0 {
+    let mut script = scenario.faults.iter().copied().filter(|_| is_cluster);
+    loop {
+        let scripted = script.next();
+        if scripted.is_none() && world.state().unfinished == 0 {
+            break;
+        }
         if started.elapsed() > Duration::from_secs(600) {
             return Err(format!("the clients are stuck after {faults:?}"));
         }
-        if is_cluster && faults.len() < 12 {
+        if scripted.is_some() || (is_cluster && scenario.faults.is_empty() && faults.len() < 12) {
             let is_chosen = faults.is_empty() && seed.is_multiple_of(3);
-            faults.push(
-                cluster
-                    .inject_fault(is_chosen.then_some(Fault::KillWhenFull))
-                    .await,
-            );
+            let chosen = scripted.or_else(|| is_chosen.then_some(Fault::KillWhenFull));
+            faults.push(cluster.inject_fault(chosen).await);
         }
         sleep(world.random_time(100..1500)).await;
     }
@@ -137,8 +184,9 @@ async fn run(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<Vi
         ended.unwrap();
     }
     cluster.check();
-    println!("seed {seed}: {faults:?}");
     let state = world.state();
+    let digest = FxBuildHasher.hash_one(&state.trace);
+    println!("seed {seed}: trace {digest:016x}, {faults:?}");
     match state.violations.first() {
         Some(violation) => Err(format!("{violation} after {faults:?}")),
         None => Ok(view(&state)),
@@ -178,15 +226,37 @@ fn view(state: &State) -> View {
     view
 }
 
-fn simulate(seed: u64, is_cluster: bool, planted: Option<Planted>) -> Result<View, String> {
+/// Returns the result of [`run`], and the trace.
+fn simulate(
+    scenario: &Scenario,
+    seed: u64,
+    is_cluster: bool,
+) -> (Result<View, String>, Vec<String>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(Box::pin(run(seed, is_cluster, planted)))
+    let _context = runtime.enter();
+    let world = World::new(seed, scenario.planted.filter(|_| is_cluster));
+    let result = runtime.block_on(Box::pin(run(
+        Arc::clone(&world),
+        scenario,
+        seed,
+        is_cluster,
+    )));
+    let trace = std::mem::take(&mut world.state().trace);
+    if is_cluster && setting("WEIDA_TRACE", 0) > 0 {
+        println!("{}", trace.join("\n"));
+    }
+    (result, trace)
+}
+
+/// Returns what the clients of a single gateway without faults see.
+fn model(scenario: &Scenario) -> View {
+    simulate(scenario, 0, false).0.unwrap()
 }
 
 /// Returns the differences between a cluster under faults and the `model`.
-fn check(model: &View, seed: u64, planted: Option<Planted>) -> Vec<String> {
-    let view = match simulate(seed, true, planted) {
+fn check(model: &View, scenario: &Scenario, seed: u64) -> Vec<String> {
+    let view = match simulate(scenario, seed, true).0 {
         Ok(view) => view,
         Err(problem) => return vec![problem],
     };
@@ -211,26 +281,63 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
+fn seeds(default_count: u64) -> Range<u64> {
+    let first = setting("WEIDA_SEED", 0);
+    first..first + setting("WEIDA_SEEDS", default_count)
+}
+
+fn assert_matches_model(model: &View, scenario: &Scenario, seeds: Range<u64>) {
+    let failures = seeds.flat_map(|seed| check(model, scenario, seed).into_iter().take(3));
+    let failures = Vec::from_iter(failures.take(12));
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
 #[test]
 fn clients_of_a_cluster_under_faults_see_the_same_as_those_of_one_gateway() {
-    let model = simulate(0, false, None).unwrap();
+    let scenario = Scenario::default();
+    let model = model(&scenario);
     let status = |topic: &str| &model[&(id_on(0, "auditor"), topic.to_owned())];
     assert!(status("s/back0") == &["online"] && status("s/gone0") == &["offline"]);
     assert_eq!(
         model[&(id_on(0, "reader"), "d/1".to_owned())].len(),
         MESSAGES
     );
-    let first = setting("WEIDA_SEED", 0);
-    let seeds = first..first + setting("WEIDA_SEEDS", 3);
-    let failures = seeds.flat_map(|seed| check(&model, seed, None).into_iter().take(3));
-    let failures = Vec::from_iter(failures.take(12));
-    assert!(failures.is_empty(), "{failures:#?}");
+    assert_matches_model(&model, &scenario, seeds(3));
+}
+
+#[test]
+fn same_seed_gives_the_same_trace() {
+    for seed in seeds(1) {
+        let [first, second] = [(); 2].map(|()| simulate(&Scenario::default(), seed, true).1);
+        let difference = first.iter().zip(&second).find(|(a, b)| a != b);
+        assert_eq!(
+            (difference, first.len()),
+            (None, second.len()),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn devices_keep_their_status_when_gateways_fail_in_a_row() {
+    let mut scenario = Scenario {
+        publishers: devices,
+        ..Scenario::default()
+    };
+    if scenario.faults.is_empty() {
+        scenario.faults = vec![Fault::KillWhenFull, Fault::Kill];
+    }
+    assert_matches_model(&model(&scenario), &scenario, seeds(1));
 }
 
 /// Asserts that `planted` causes a difference whose description contains `symptom`.
 fn assert_caught(planted: Planted, symptom: &str) {
-    let model = simulate(0, false, None).unwrap();
-    let mut failures = (0..20).flat_map(|seed| check(&model, seed, Some(planted)));
+    let scenario = Scenario {
+        planted: Some(planted),
+        ..Scenario::default()
+    };
+    let model = model(&scenario);
+    let mut failures = (0..20).flat_map(|seed| check(&model, &scenario, seed));
     assert!(failures.any(|text| text.contains(symptom)));
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use weida_bridge::cluster::Channel;
+use weida_bridge::cluster::{Channel, shard_of};
 
 use super::world::{SHARDS, World};
 use crate::codec::{
@@ -153,6 +153,12 @@ impl Client {
                 let id = format!("device-{}", world.random(1 << 30));
                 self.connect.client_id = ClientId::parse(&id).unwrap();
             }
+            let (id, will) = (self.connect.client_id.as_str(), &self.connect.will);
+            let shard = shard_of(id.as_bytes(), SHARDS);
+            let will = will.as_ref().map(|will| will.topic.as_str());
+            world.trace(format_args!(
+                "{id} connects to shard {shard} at gateway {gateway}, will {will:?}"
+            ));
             if let Some(connection) = Connection::open(&world, gateway, &self.connect).await {
                 if let Some(will) = &self.connect.will {
                     let online =
@@ -224,12 +230,19 @@ impl Client {
     }
 
     fn receive(&mut self, world: &World, packet: Packet) -> Option<Packet> {
+        let client = self.connect.client_id.as_str();
+        match &packet {
+            Packet::Publish(Publish { topic, payload, .. }) => {
+                world.trace(format_args!("{client} gets {} {payload:?}", topic.as_str()));
+            }
+            other => world.trace(format_args!("{client} gets {:?}", other.packet_type())),
+        }
         let finished = match packet {
             Packet::Publish(publish) => {
                 let (id, is_qos2) = (publish.packet_id?, publish.qos == QoS::ExactlyOnce);
                 if !is_qos2 || self.unreleased.insert(id.get()) {
                     let payload = String::from_utf8(publish.payload.to_vec()).unwrap();
-                    let (client, topic) = (self.connect.client_id.as_str(), publish.topic.as_str());
+                    let topic = publish.topic.as_str();
                     world
                         .state()
                         .received

@@ -1,6 +1,7 @@
 //! The gateways of the simulation, and the network, stores and log that connect them.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
@@ -82,7 +83,7 @@ pub(super) enum Fault {
     LogLoss,
 }
 
-const FAULTS: [Fault; 13] = {
+pub(super) const FAULTS: [Fault; 13] = {
     use Fault::*;
     [
         Kill,
@@ -104,6 +105,7 @@ const FAULTS: [Fault; 13] = {
 #[derive(Debug)]
 pub(super) struct World {
     planted: Option<Planted>,
+    started: Instant,
     state: Mutex<State>,
     rng: Mutex<StdRng>,
     log: MemoryLog,
@@ -135,6 +137,8 @@ pub(super) struct State {
     /// Those of `received` that a shard with a full store has made before it was killed.
     pub(super) unrecorded: Vec<(String, String, String)>,
     pub(super) violations: Vec<String>,
+    /// The faults, and all that the clients have seen, each with its time.
+    pub(super) trace: Vec<String>,
 }
 
 /// One run of a gateway.
@@ -176,6 +180,7 @@ impl World {
     pub(super) fn new(seed: u64, planted: Option<Planted>) -> Arc<Self> {
         Arc::new(Self {
             planted,
+            started: Instant::now(),
             state: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             log: MemoryLog::default(),
@@ -186,6 +191,11 @@ impl World {
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    pub(super) fn trace(&self, event: fmt::Arguments<'_>) {
+        let line = format!("{:?} {event}", self.started.elapsed());
+        self.state().trace.push(line);
     }
 
     pub(super) fn random(&self, below: usize) -> usize {
@@ -605,6 +615,7 @@ impl Cluster {
         let (world, stop) = (&self.world, CancellationToken::new());
         let node = world.node(gateway).unwrap();
         self.epoch += 1;
+        world.trace(format_args!("shard {index} starts on gateway {gateway}"));
         let process = Process {
             store: Some(Port::new(world, &node, index)),
             cluster: Some(ClusterContext {
@@ -664,6 +675,7 @@ impl Cluster {
             world.node(gateway).unwrap(),
             (gateway + 1 + world.random(2)) % SHARDS,
         );
+        world.trace(format_args!("{fault:?} of gateway {gateway}"));
         self.set_fault(Some((fault, gateway)));
         match fault {
             Fault::Partition | Fault::Lag | Fault::FullStore | Fault::LogOutage => {
@@ -709,6 +721,7 @@ impl Cluster {
                 node.is_paused.store(true, Ordering::Relaxed);
                 node.is_fenced.store(true, Ordering::Relaxed);
                 self.lost_at = Instant::now();
+                world.trace(format_args!("gateway {gateway} stops"));
                 world.state().processes[gateway] = None;
                 if fault != Fault::LongPause {
                     node.dead.cancel();
