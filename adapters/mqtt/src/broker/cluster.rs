@@ -84,6 +84,9 @@ impl LocalShard {
             journal,
             store_bytes,
         ));
+        for other in peers.others() {
+            peers.link(other).set_generation(shard.epoch >> 32);
+        }
         Some(Self {
             shard,
             network,

@@ -377,6 +377,54 @@ async fn qos2_message_is_delivered_once_although_its_publisher_repeats_it_after_
 }
 
 #[tokio::test]
+async fn qos2_messages_of_a_shard_that_has_lost_its_store_are_delivered() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    for number in 0..3 {
+        // Each new owner skips sequence numbers, and the last one no longer knows of that.
+        cluster.stop_shard(0).await;
+        if number == 2 {
+            cluster.disks[0] = Disk::new();
+            cluster.next_generation();
+        }
+        cluster.start_shard(0).await;
+        let mut publisher = cluster.client_on(0, "publisher").await;
+        publisher.publish("t", &[number], QoS::ExactlyOnce).await;
+        assert_eq!(publisher.pubrec().await.1, ReasonCode::Success);
+    }
+    let mut resumed = persistent_client(&cluster, 1).await;
+    assert_eq!(consume(&mut resumed, 3).await, [0, 1, 2]);
+}
+
+#[tokio::test]
+async fn qos2_message_is_delivered_once_although_its_shard_is_restored_from_a_copy() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    // A restart leaves no write in progress.
+    cluster.stop_shard(1).await;
+    cluster.next_generation();
+    cluster.start_shard(1).await;
+    cluster.stop_shard(0).await;
+    cluster.start_shard(0).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    // Shard 0 gets no result, so it keeps the message.
+    let disk = cluster.disks[1].clone();
+    disk.0.hold_commits();
+    publisher.publish("t", &[1], QoS::ExactlyOnce).await;
+    eventually("the copy is written", || rows(&disk, Table::Queue) == 1).await;
+    cluster.kill_shard(0).await;
+    cluster.kill_shard(1).await;
+    disk.0.release_commits();
+    assert_eq!(rows(&cluster.disks[0], Table::Forward), 1);
+    cluster.next_generation();
+    cluster.start_shard(1).await;
+    cluster.start_shard(0).await;
+    publish_numbers(&mut cluster.client_on(0, "publisher").await, 2..3).await;
+    let mut resumed = persistent_client(&cluster, 1).await;
+    assert_eq!(consume(&mut resumed, 2).await, [1, 2]);
+}
+
+#[tokio::test]
 async fn qos2_message_is_delivered_once_although_its_result_is_lost_in_a_crash() {
     let mut cluster = start(2).await;
     offline_subscriber(&cluster, 1, "t").await;

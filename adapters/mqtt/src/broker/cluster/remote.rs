@@ -37,6 +37,7 @@ pub(super) use self::tests::unix_micros;
 use super::wills::{Births, WillMark};
 use crate::broker::router::{FanOut, Message, ShareGroup};
 use crate::broker::session::{Journal, JournalToken};
+use crate::broker::store::rows::LinkRow;
 use crate::codec::{QoS, TopicFilter};
 use crate::config::ShareStrategy;
 
@@ -105,7 +106,7 @@ impl Peers {
     }
 
     /// Queues the messages that the previous owner has stored, and continues its sequence numbers.
-    pub(crate) fn restore(&self, positions: Vec<(Bytes, (u64, u64))>, rows: Vec<(Bytes, Bytes)>) {
+    pub(crate) fn restore(&self, positions: Vec<(Bytes, LinkRow)>, rows: Vec<(Bytes, Bytes)>) {
         let link = |key: Bytes| self.links.get(usize::from(*key.get(1)?));
         for (key, positions) in positions.into_iter().filter(|(key, _)| key.len() == 2) {
             link(key).inspect(|link| link.restore_positions(positions));

@@ -21,6 +21,8 @@ use super::MessageCopy;
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{ContentLocation, Message, Subscription};
 use crate::broker::store::keys::{QueueId, StoredKey};
+#[cfg(feature = "cluster")]
+use crate::broker::store::rows::LinkRow;
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 
 /// Persists session changes in order. The default methods store nothing and return committed
@@ -76,7 +78,7 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
 
     /// Saves the last sequence numbers of the messages to and from another shard.
     #[cfg(feature = "cluster")]
-    fn save_link(&self, _shard: usize, _: (u64, u64)) -> JournalToken {
+    fn save_link(&self, _shard: usize, _: LinkRow) -> JournalToken {
         JournalToken::COMMITTED
     }
 

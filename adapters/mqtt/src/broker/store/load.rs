@@ -54,7 +54,7 @@ pub(crate) struct LoadedState {
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
     /// The last sequence numbers to and from other shards, by key.
     #[cfg(feature = "cluster")]
-    pub(crate) links: Vec<(Bytes, (u64, u64))>,
+    pub(crate) links: Vec<(Bytes, super::rows::LinkRow)>,
     /// The messages for other shards, by key.
     #[cfg(feature = "cluster")]
     pub(crate) forwards: Vec<(Bytes, Bytes)>,

@@ -86,6 +86,11 @@ impl TestCluster {
         self.shards[index] = Some(TestServer::serve(config, &cx, Some(store)).await);
     }
 
+    /// Gives the shards that start from now on a higher generation, as `cluster recover` does.
+    pub(crate) const fn next_generation(&mut self) {
+        self.epoch += 1 << 32;
+    }
+
     /// Drains a shard, as for a handover.
     pub(crate) async fn stop_shard(&mut self, index: usize) {
         self.shards[index].take().unwrap().stop().await;

@@ -20,6 +20,7 @@ use weida_bridge::cluster::{ANY_SEQUENCE, LogError, ReplicatedLog};
 
 use super::MeshState;
 use crate::broker::cluster::FilterChange;
+use crate::broker::store::rows::LinkRow;
 
 /// How long a reader relies on its filters, from the start of its last complete read.
 const LEASE: Duration = Duration::from_secs(1);
@@ -148,7 +149,7 @@ impl FilterLog {
             // Only the rightful owner can commit, so no other can outrank a higher epoch.
             let (journal, must_outrank) = (&self.mesh.journal, seen.epoch >= epoch);
             if must_outrank {
-                let commit = journal.save_link(self.mesh.shard.index, (0, 0));
+                let commit = journal.save_link(self.mesh.shard.index, LinkRow::default());
                 self.mesh.wait_for_store(commit).await;
                 if !journal.is_committed(commit) {
                     return Err(LogError::Unavailable("the store is full or failing".into()));

@@ -213,7 +213,7 @@ impl InboundChannel {
         let (key, is_once) = (MessageKey { sequence, topic }, frame.header.is_once);
         let mesh = Arc::clone(&self.mesh);
         let link = mesh.peers.link(self.shard);
-        if is_once && !link.set_received(sequence) {
+        if is_once && !link.set_received(frame.generation, sequence) {
             // The copies may have come from an earlier owner, and may not be stored yet.
             return self.finish(key, ForwardResult::Delivered, link.save_positions());
         }

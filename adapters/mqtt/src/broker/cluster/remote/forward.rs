@@ -109,6 +109,10 @@ pub(crate) struct ContentFrame<'a>(pub(crate) MessageRow<'a>, Option<u64>);
 pub(crate) struct PublishFrame<'a> {
     #[serde(rename = "n")]
     pub(crate) sequence: u64,
+    /// The generation of the sender's log when it queued the message. The sequence numbers of a
+    /// higher generation may be lower, because the log has lost changes.
+    #[serde(rename = "g", default)]
+    pub(crate) generation: u64,
     /// The message that must be delivered before this one.
     #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
     pub(crate) follows: Option<u64>,
@@ -167,10 +171,11 @@ impl Forward {
         self.has_subscribers && !self.is_at_most_once && self.qos() != QoS::AtMostOnce
     }
 
-    pub(crate) fn frame(&self, sequence: u64, follows: Option<u64>) -> PublishFrame<'_> {
+    pub(crate) fn frame(&self, generation: u64, sequence: u64) -> PublishFrame<'_> {
         PublishFrame {
             sequence,
-            follows,
+            generation,
+            follows: None,
             is_late: false,
             header: Cow::Borrowed(&self.header),
             content: self.content.frame(),

@@ -20,6 +20,7 @@ use tracing::warn;
 use super::result::Completion;
 use super::{Forward, ForwardMode, ForwardResult, PublishFrame, unix_micros};
 use crate::broker::session::{Journal, JournalToken, StoreHealth};
+use crate::broker::store::rows::LinkRow;
 use crate::codec::Publish;
 
 /// The interval at which [`Link::tick`] must be called.
@@ -53,6 +54,7 @@ const REFUSES_ALL: u8 = 16;
 
 /// A message to send.
 pub(crate) struct Outgoing {
+    generation: u64,
     sequence: u64,
     follows: Option<u64>,
     was_held: bool,
@@ -63,8 +65,8 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(crate) fn frame(&self) -> PublishFrame<'_> {
-        let mut frame = self.forward.frame(self.sequence, self.follows);
-        frame.is_late = self.was_held;
+        let mut frame = self.forward.frame(self.generation, self.sequence);
+        (frame.follows, frame.is_late) = (self.follows, self.was_held);
         if self.is_unstored {
             frame.header.to_mut().is_once = false;
         }
@@ -92,7 +94,9 @@ pub(crate) struct Link {
 struct State {
     /// By sequence number.
     entries: BTreeMap<u64, Entry>,
-    /// The last sequence number. It also grows from one owner to the next.
+    /// The [generation](PublishFrame::generation) of new messages.
+    generation: u64,
+    /// The last sequence number. Within a generation, it also grows from one owner to the next.
     last: u64,
     /// The messages that have not been taken for the current channel, except the `held` ones.
     unsent: VecDeque<u64>,
@@ -101,8 +105,8 @@ struct State {
     held_origins: FxHashSet<u64>,
     /// The sequence number up to which the messages of clients are stored.
     stored: u64,
-    /// The last message from the other shard that had to be delivered exactly once.
-    received: u64,
+    /// The generation and the sequence number of the other shard's last exactly-once message.
+    received: (u64, u64),
     /// Commits when all rows that this link has written are stored.
     commit: JournalToken,
     bytes: usize,
@@ -125,6 +129,7 @@ struct State {
 
 #[derive(Debug)]
 struct Entry {
+    generation: u64,
     forward: Arc<Forward>,
     /// The previous message with the same order key.
     follows: Option<u64>,
@@ -208,10 +213,16 @@ impl Link {
         state.entries.len() - state.entries.values().filter(is_flushed).count()
     }
 
+    /// Sets the generation of this shard's log. Call this before the first message is queued.
+    pub(crate) fn set_generation(&self, generation: u64) {
+        self.state.lock().generation = generation;
+    }
+
     /// Continues the sequence numbers of the previous owner.
-    pub(crate) fn restore_positions(&self, (last, received): (u64, u64)) {
+    pub(crate) fn restore_positions(&self, LinkRow(last, received, generation): LinkRow) {
         self.update(|state| {
-            (state.last, state.received) = (state.last.max(last + OWNER_GAP), received)
+            state.last = state.last.max(last + OWNER_GAP);
+            state.received = (generation, received);
         });
     }
 
@@ -221,23 +232,26 @@ impl Link {
         let age = stored_at.elapsed().unwrap_or_default();
         let content = frame.content.into_content(age, Instant::now())?;
         let forward = Forward::durable(frame.header.into_owned(), content);
-        let row = Some(JournalToken::COMMITTED);
-        self.update(|state| state.insert(frame.sequence, forward, None).row = row);
+        self.update(|state| {
+            let entry = state.insert(frame.sequence, forward, None);
+            // It keeps its generation, because the other shard may have delivered it already.
+            (entry.generation, entry.row) = (frame.generation, Some(JournalToken::COMMITTED));
+        });
         Some(())
     }
 
     /// Records the arrival of a message that is delivered exactly once. Returns whether it is new.
-    pub(crate) fn set_received(&self, sequence: u64) -> bool {
+    pub(crate) fn set_received(&self, generation: u64, sequence: u64) -> bool {
         let mut state = self.state.lock();
-        let is_new = sequence > state.received;
-        state.received = state.received.max(sequence);
+        let is_new = (generation, sequence) > state.received;
+        state.received = state.received.max((generation, sequence));
         is_new
     }
 
     /// Stores the last sequence numbers in both directions.
     pub(crate) fn save_positions(&self) -> JournalToken {
         let state = self.state.lock();
-        (self.journal).save_link(self.shard, (state.last, state.received))
+        self.journal.save_link(self.shard, state.positions())
     }
 
     /// Queues a message, and returns the commit of its row if it is stored.
@@ -273,15 +287,15 @@ impl Link {
 
     /// Writes a message to the store, unless it is there or may be lost.
     fn store(&self, state: &mut State, sequence: u64) {
-        let entry = state.entries.get_mut(&sequence);
+        let (positions, entry) = (state.positions(), state.entries.get_mut(&sequence));
         let entry = entry.filter(|entry| entry.row.is_none() && entry.forward.must_not_be_lost());
         let Some(entry) = entry else { return };
-        let (mut row, frame) = (Vec::new(), entry.forward.frame(sequence, None));
+        let (mut row, frame) = (Vec::new(), entry.forward.frame(entry.generation, sequence));
         // This fails only if the clock is before 1970.
         let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
         ciborium::into_writer(&(now, frame), &mut row).expect("it is written into memory");
         let journal = &self.journal;
-        journal.save_link(self.shard, (state.last, state.received));
+        journal.save_link(self.shard, positions);
         state.commit = journal.save_forward(self.shard, sequence, Some(row.into()));
         entry.row = Some(state.commit);
     }
@@ -396,6 +410,7 @@ impl Link {
             }
             bytes += entry.forward.cost();
             batch.push(Outgoing {
+                generation: entry.generation,
                 sequence,
                 follows: entry.follows,
                 was_held: entry.was_held,
@@ -526,11 +541,16 @@ impl Entry {
 }
 
 impl State {
+    const fn positions(&self) -> LinkRow {
+        LinkRow(self.last, self.received.1, self.received.0)
+    }
+
     fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
         let (key, bytes) = (forward.order_key, forward.cost() + ENTRY_BYTES);
         (self.last, self.bytes) = (self.last.max(sequence), self.bytes + bytes);
         self.unsent.push_back(sequence);
         self.entries.entry(sequence).or_insert(Entry {
+            generation: self.generation,
             follows: key.and_then(|key| self.last_of_key.insert(key, sequence)),
             forward: Arc::new(forward),
             bytes,
@@ -538,5 +558,18 @@ impl State {
             row: None,
             was_held: false,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::store::rows::{decode_row, encode_row};
+
+    #[test]
+    fn positions_without_a_generation_still_load() {
+        let row = encode_row(b"key", &(7_u64, 5_u64));
+        let positions: LinkRow = decode_row(b"key", &row).unwrap();
+        assert_eq!(positions, LinkRow(7, 5, 0));
     }
 }

@@ -111,7 +111,11 @@ impl Journal for StoreWriter {
     }
 
     #[cfg(feature = "cluster")]
-    fn save_link(&self, shard: usize, positions: (u64, u64)) -> JournalToken {
+    fn save_link(
+        &self,
+        shard: usize,
+        positions: crate::broker::store::rows::LinkRow,
+    ) -> JournalToken {
         let key = keys::link(shard);
         let value = encode_row(&key, &positions);
         self.put(key, Some(value), AwaitedBy::Publisher, false)
