@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use weida_bridge::cluster::{LogPart, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{BoxFuture, Store, StoreError};
-use weida_cluster::{Checkpoint, Checkpoints, ClusterError, ClusterStatus, ShardStorage};
+use weida_cluster::{Checkpoints, ClusterError, ClusterStatus, ShardStorage};
 
 use super::Cluster;
 use crate::storage::log;
@@ -93,8 +93,12 @@ impl LocalCopies {
         let close = async {
             loop {
                 let copies = self.clone();
-                let open = spawn_blocking(move || copies.sweep()).await??;
-                if !open.into_iter().any(&is_selected) {
+                let swept = spawn_blocking(move || copies.sweep()).await??;
+                let mut is_open = false;
+                for (_, result) in (0..).zip(swept).filter(|(shard, _)| is_selected(*shard)) {
+                    is_open |= result?;
+                }
+                if !is_open {
                     return Ok(());
                 }
                 sleep(CLOSE_INTERVAL).await;
@@ -114,31 +118,46 @@ impl LocalCopies {
     }
 
     /// Closes the copies without users, saves the checkpoints, and removes the closed copies that
-    /// have none. Returns the shards whose copy is still open. This blocks.
-    fn sweep(&self) -> io::Result<Vec<usize>> {
+    /// have none. Returns for each shard whether its copy is still open, or why it could not be
+    /// moved. This blocks.
+    fn sweep(&self) -> io::Result<Vec<io::Result<bool>>> {
         let State { saved, stores } = &mut *self.state.lock();
-        for store in &mut *stores {
+        let (mut latest, mut results) = (self.status.borrow().checkpoints.clone(), Vec::new());
+        for (shard, store) in stores.iter_mut().enumerate() {
             store.take_if(|(store, _)| Arc::strong_count(store) == 1);
+            let (copy, next) = (saved[shard].copy, &mut latest[shard]);
+            let is_replaced = copy.is_some_and(|copy| copy.generation != next.known.generation);
+            let mut result = Ok(store.is_some());
+            // Only the saved checkpoint shows that the copy must be kept, so it stays until the move.
+            if is_replaced
+                && store.is_none()
+                && next.copy.is_none()
+                && let Err(error) = self.move_to_replaced(shard)
+            {
+                let problem = format!("cannot move the replaced copy of shard {shard}: {error}");
+                (next.copy, result) = (copy, Err(io::Error::new(error.kind(), problem)));
+            }
+            results.push(result);
         }
-        let latest = self.status.borrow().checkpoints.clone();
-        let (open, closed): (Vec<_>, _) = (0..stores.len()).partition(|at| stores[*at].is_some());
-        // This comes first, so that a partly deleted copy does not count as complete after a crash.
-        let written = (*saved != latest).then(|| self.cluster.save_checkpoints(&latest));
-        for shard in closed.into_iter().filter(|at| latest[*at].copy.is_none()) {
-            // The next sweep tries again.
-            drop(self.remove(shard, saved[shard].copy, latest[shard].known));
+        // A partly deleted copy must not count as complete after a crash, so this comes first.
+        if *saved != latest {
+            self.cluster.save_checkpoints(&latest)?;
+            *saved = latest;
         }
-        written.transpose()?;
-        *saved = latest;
-        Ok(open)
+        for shard in
+            (0..stores.len()).filter(|at| stores[*at].is_none() && saved[*at].copy.is_none())
+        {
+            // After a failure, the next sweep tries again.
+            drop(fs::remove_dir_all(self.cluster.copy(shard).path));
+        }
+        Ok(results)
     }
 
-    /// Deletes a closed copy. It is only moved if an operator has replaced its log, possibly with
-    /// less than the copy has.
-    fn remove(&self, shard: usize, copy: Option<Checkpoint>, known: Checkpoint) -> io::Result<()> {
+    /// Keeps a closed copy whose log an operator has replaced, possibly with less than the copy has.
+    fn move_to_replaced(&self, shard: usize) -> io::Result<()> {
         let (cluster, folder) = (&self.cluster, self.cluster.copy(shard).path);
-        if !folder.exists() || copy.is_none_or(|copy| copy.generation == known.generation) {
-            return fs::remove_dir_all(folder);
+        if !folder.try_exists()? {
+            return Ok(());
         }
         let parent = cluster.config.store.path.with_added_extension("replaced");
         let kept = cluster.settings.shard_folder(&parent, shard);

@@ -5,7 +5,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use weida_bridge::MemoryStore;
 use weida_bridge::metrics::MetricsScope;
-use weida_cluster::{Checkpoints, ClusterStatus, ShardStorage as _};
+use weida_cluster::{Checkpoint, Checkpoints, ClusterStatus, ShardStorage as _};
 
 use super::*;
 use crate::cluster::Cluster;
@@ -156,4 +156,39 @@ async fn shard_that_is_handed_over_leaves_nothing_behind() {
         never = copies.maintain() => match never {},
         () = eventually("the copies are deleted", is_empty) => {}
     }
+}
+
+#[tokio::test]
+async fn copy_of_a_replaced_log_stays_until_it_has_been_moved() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(load_config(folder.path(), FILE)).unwrap();
+    let has_copy = Checkpoints {
+        copy: Some(Checkpoint::default()),
+        ..Checkpoints::default()
+    };
+    let (status, observed) = watch::channel(ClusterStatus {
+        checkpoints: vec![has_copy; 2],
+        ..ClusterStatus::default()
+    });
+    let start = || LocalCopies::new(&cluster, &MetricsScope::default(), observed.clone());
+    let (copies, copy) = (start(), cluster.copy(1).path);
+    drop(copies.open(1).await.unwrap());
+    copies.close(|_| true).await.unwrap();
+
+    let replaced = cluster.config.store.path.with_added_extension("replaced");
+    std::fs::write(&replaced, "This file is in the way.").unwrap();
+    status.send_modify(|status| {
+        let checkpoints = &mut status.checkpoints[1];
+        (checkpoints.known.generation, checkpoints.copy) = (1, None);
+    });
+    // Neither a second attempt nor a restart deletes it, and the other shard is not affected.
+    for _ in 0..2 {
+        copies.open(1).await.unwrap_err();
+        copies.close(|shard| shard == 0).await.unwrap();
+        start().open(1).await.unwrap_err();
+        assert!(copy.is_dir());
+    }
+    std::fs::remove_file(&replaced).unwrap();
+    start().close(|_| true).await.unwrap();
+    assert!(replaced.join("shard-1").is_dir() && !copy.exists());
 }
