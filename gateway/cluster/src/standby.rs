@@ -26,6 +26,8 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Standby {
     /// The number of the first record that was read.
     start: Option<u64>,
+    /// The end of the log when it was first compared with the copy.
+    first_end: Option<u64>,
     /// The end of the log when it was last compared with the copy.
     pub(crate) compared_end: Option<u64>,
     tail: Tail,
@@ -158,6 +160,7 @@ impl Standby {
         let mut status = member.status.lock();
         status.lag = lag.ok_or(ClusterError::Replaced)?;
         status.is_caught_up &= self.has_reached_end();
+        self.first_end.get_or_insert(end);
         self.compared_end = Some(end);
         Ok(())
     }
@@ -181,7 +184,7 @@ impl Standby {
             if has_gap {
                 break;
             }
-            self.apply(sequence, bytes, &mut batch)?;
+            self.apply(&member.profile, sequence, bytes, &mut batch)?;
         }
         while !batch.is_empty() {
             match member.write_copy(batch.clone()).await {
@@ -220,6 +223,7 @@ impl Standby {
 
     fn apply(
         &mut self,
+        own: &Profile,
         sequence: u64,
         bytes: Bytes,
         batch: &mut Batch,
@@ -242,6 +246,12 @@ impl Standby {
                 self.parts.clear();
                 let announced = serde_json::from_slice::<Profile>(&record.payload);
                 let announced = announced.map_err(|_| unreadable())?;
+                // The owner may be absent from the members log. Older records do not count, so that
+                // settings can change while all gateways are stopped.
+                if record.kind != Kind::Release && self.first_end.is_some_and(|end| sequence >= end)
+                {
+                    own.check(&announced)?;
+                }
                 self.member_id = announced.member_id;
                 self.checkpoint.generation = announced.generation;
                 self.checkpoint.origin = announced.origin;

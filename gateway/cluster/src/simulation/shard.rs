@@ -48,6 +48,23 @@ async fn store_is_fenced_before_a_takeover_even_if_the_owner_does_not_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn different_setting_is_refused_only_while_another_gateway_is_active() {
+    let world = World::new(0, 0.0);
+    let different = || {
+        let mut member = member(&world, 1);
+        member.profile.settings.insert("key".into(), "b".into());
+        member.take_over()
+    };
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let error = tokio::select! {
+        ended = owner.run(CancellationToken::new()) => panic!("{ended:?}"),
+        result = timeout(LEASE, different()) => result.unwrap().map(drop).unwrap_err(),
+    };
+    assert!(error.to_string().starts_with("key is b here, but a on"));
+    different().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn log_with_deleted_records_is_never_claimed() {
     for (deleted, problem) in [
         (1, "records 1 to 1 were deleted"),
