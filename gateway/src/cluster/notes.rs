@@ -94,6 +94,7 @@ pub(crate) async fn exchange(
         };
         let mut others = status.borrow().gateways.clone();
         others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
+        let is_owner = Vec::from_iter(others.iter().map(|gateway| !gateway.shards.is_empty()));
         let others = Vec::from_iter(others.iter().map(Notes::of));
         // A flood of logins must not cause more announcements than there are ticks.
         if is_tick {
@@ -115,12 +116,19 @@ pub(crate) async fn exchange(
         if latest.has_changed() {
             continue;
         }
-        let is_shared = others.iter().all(|other| other.bans_hash == own.bans_hash);
-        let newest = latest
-            .first()
-            .filter(|_| is_shared)
-            .map_or(0, |record| record.version);
-        (bans.shared_version).send_replace((!others.is_empty()).then_some(newest));
+        let has_all = |other: &Notes| other.bans_hash == own.bans_hash;
+        let is_shared = others.iter().all(has_all);
+        let is_at_owner = (others.iter().zip(is_owner)).any(|(other, owns)| owns && has_all(other));
+        let newest = latest.first().map_or(0, |record| record.version);
+        bans.shared.send_modify(|shared| {
+            let shared = shared.get_or_insert_default();
+            if is_shared {
+                shared.everywhere = newest;
+            }
+            if is_at_owner {
+                shared.at_owner = newest;
+            }
+        });
         let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();
         own.bans = Vec::from_iter(
             page(0)

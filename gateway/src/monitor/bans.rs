@@ -89,9 +89,24 @@ pub enum BanError {
     /// The change is active, but not saved.
     #[error("the change is active, but only until a restart: {0}")]
     NotSaved(#[from] StoreError),
+    /// The change is active, but has not reached a store of the cluster.
+    #[error(
+        "the change is active here, but not saved yet, because no owner of a shard has confirmed \
+         it; see `weida-gateway cluster status`"
+    )]
+    NotConfirmed,
     /// The list is full.
     #[error("there are already {MAX_BANS} bans; remove some, or ban a whole network or prefix")]
     Full,
+}
+
+/// The newest versions that the other gateways of a cluster have.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SharedVersions {
+    /// The version that all of them have.
+    pub(crate) everywhere: u64,
+    /// The version that at least one owner of a shard has.
+    pub(crate) at_owner: u64,
 }
 
 /// The bans of a gateway.
@@ -100,8 +115,8 @@ pub struct BanList {
     security: Arc<Security>,
     /// One record for each set of clients, with the newest first.
     pub(crate) records: watch::Sender<Vec<BanRecord>>,
-    /// The newest version that all other gateways have. `None` if there are no others.
-    pub(crate) shared_version: watch::Sender<Option<u64>>,
+    /// `None` without a cluster.
+    pub(crate) shared: watch::Sender<Option<SharedVersions>>,
     /// The stores in which the records are saved, by shard.
     stores: Mutex<BTreeMap<usize, Arc<dyn Store>>>,
     /// Keeps an older row from being written after a newer one.
@@ -163,8 +178,9 @@ impl BanList {
         })
     }
 
-    /// Writes the records to all stores. Fails if none of them has accepted the row.
-    pub(crate) async fn save(&self) -> Result<(), StoreError> {
+    /// Writes the records to all stores, and returns whether there are any. Fails if all of them
+    /// have refused the row.
+    pub(crate) async fn save(&self) -> Result<bool, StoreError> {
         let _saving = self.saving.lock().await;
         let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
         // An operator must be able to ban the client that has filled the store.
@@ -175,7 +191,7 @@ impl BanList {
             writes.push(async move { store.batch(batch).await?.await });
         }
         let results = join_all(writes).await.into_iter();
-        results.reduce(Result::or).unwrap_or(Ok(()))
+        Ok(results.reduce(Result::or).transpose()?.is_some())
     }
 
     /// Returns the bans that have not ended, ordered by their clients.
@@ -239,12 +255,15 @@ impl BanList {
             (self.records.borrow().first()).map_or(0, |newest| newest.version.saturating_add(1));
         let version = next.max(u64::try_from(now).unwrap_or(0));
         self.merge(vec![BanRecord { version, info }]);
-        self.save().await?;
+        let is_saved = self.save().await?;
         // A gateway that does not respond gets the change later.
-        let mut shared = self.shared_version.subscribe();
-        let is_shared = shared.wait_for(|shared| shared.is_none_or(|shared| shared >= version));
+        let mut shared = self.shared.subscribe();
+        let is_shared = shared.wait_for(|shared| shared.is_none_or(|at| at.everywhere >= version));
         drop(timeout(SHARE_TIMEOUT, is_shared).await);
-        Ok(())
+        let is_confirmed = shared.borrow().is_none_or(|at| at.at_owner >= version);
+        (is_saved || is_confirmed)
+            .then_some(())
+            .ok_or(BanError::NotConfirmed)
     }
 }
 

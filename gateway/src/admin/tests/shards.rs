@@ -395,6 +395,15 @@ async fn bans_reach_every_gateway_also_without_an_owner_of_shard_0() {
     assert!(late.is_banned("eve"));
     late.add_shard(1, Arc::clone(&stores[1])).await;
     assert!(!late.is_banned("eve") && late.is_banned("0"));
+
+    // A gateway without a shard needs the confirmation of an owner.
+    let ban = async |user: &str| a.state.bans().add(user.parse().unwrap(), None, None).await;
+    ban("user:confirmed").await.unwrap();
+    b.state.remove_shard(1);
+    (a.status).send_modify(|status| status.gateways[1].shards.clear());
+    let error = ban("user:unconfirmed").await.unwrap_err();
+    assert!(error.to_string().contains("not saved yet"), "{error}");
+    assert!(a.is_banned("unconfirmed"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
