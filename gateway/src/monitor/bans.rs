@@ -23,8 +23,12 @@ use weida_bridge::{Store, StoreError};
 /// The most bans. Each login is compared with all of them.
 const MAX_BANS: usize = 10_000;
 
-/// The most bans that are remembered after their end.
+/// The most removed bans that are remembered, and the most expired ones. They are counted apart,
+/// because an old copy of a removed ban would be active again.
 const MAX_ENDED: usize = 1000;
+
+/// The [`BanInfo::until`] of a removed ban.
+const REMOVED: Option<u64> = Some(0);
 
 /// How long a change waits until the other gateways of a cluster have it.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +70,23 @@ impl BanRecord {
             until: until.and_then(|until| UNIX_EPOCH.checked_add(until)),
         })
     }
+}
+
+/// Keeps the latest record of each set of clients, with the newest first, and forgets the oldest
+/// of those that have ended.
+fn keep_latest(records: &mut Vec<BanRecord>) {
+    records.sort_by(|left, right| right.cmp(left));
+    let (mut seen, mut removed, mut expired) = (HashSet::new(), 0, 0);
+    records.retain(|record| seen.insert(record.info.clients.clone()));
+    records.retain(|record| {
+        let count = match record.info.until {
+            REMOVED => &mut removed,
+            _ if record.is_active() => return true,
+            _ => &mut expired,
+        };
+        *count += 1;
+        *count <= MAX_ENDED
+    });
 }
 
 /// Returns a row with the bans of a store and of the backup that replaces it, and the clients that
@@ -161,13 +182,7 @@ impl BanList {
     pub(crate) fn merge(&self, mut incoming: Vec<BanRecord>) -> bool {
         self.records.send_if_modified(|records| {
             incoming.extend_from_slice(records);
-            incoming.sort_by(|left, right| right.cmp(left));
-            let (mut seen, mut ended) = (HashSet::new(), 0);
-            incoming.retain(|record| seen.insert(record.info.clients.clone()));
-            incoming.retain(|record| {
-                ended += usize::from(!record.is_active());
-                record.is_active() || ended <= MAX_ENDED
-            });
+            keep_latest(&mut incoming);
             let is_changed = *records != incoming;
             if is_changed {
                 *records = incoming;
@@ -243,7 +258,7 @@ impl BanList {
         };
         let ended = BanInfo {
             clients,
-            until: Some(0),
+            until: REMOVED,
             reason: None,
         };
         self.change(ended).await.map(|()| Some(ban))
@@ -298,6 +313,29 @@ mod tests {
             let rows = tokio::try_join!(older.get(BANS_KEY), newer.get(BANS_KEY)).unwrap();
             assert_eq!(rows.0, rows.1);
         }
+    }
+
+    #[tokio::test]
+    async fn expired_bans_do_not_bring_back_a_removed_one() {
+        let (bans, ann) = (
+            BanList::default(),
+            "user:ann".parse::<ClientSelector>().unwrap(),
+        );
+        bans.add(ann.clone(), None, None).await.unwrap();
+        let stale = bans.records.borrow().clone();
+        bans.remove(&ann).await.unwrap();
+        let expired = (0..2 * MAX_ENDED).map(|number| BanRecord {
+            version: u64::MAX,
+            info: BanInfo {
+                clients: format!("user:{number}"),
+                until: Some(1),
+                reason: None,
+            },
+        });
+        bans.merge(expired.collect());
+        bans.merge(stale);
+        assert_eq!(bans.list(), []);
+        assert_eq!(bans.records.borrow().len(), MAX_ENDED + 1);
     }
 
     #[tokio::test]
