@@ -65,7 +65,8 @@ pub(super) struct OwnedShards {
 #[derive(Debug)]
 struct LocalShard {
     running: RunningShard,
-    _admin: Option<AbortOnDropHandle<io::Result<()>>>,
+    /// Serves the admin API until the shard has drained.
+    admin: Option<AbortOnDropHandle<io::Result<()>>>,
     /// Last, so that the log is released after the topology has been dropped.
     ownership: OwnedShard,
 }
@@ -146,6 +147,7 @@ impl OwnedShards {
             let shutdown = shard.running.topology.into_shutdown();
             let report = shutdown.run(timeout, abort).await;
             resources.state.remove_shard(index);
+            drop(shard.admin);
             drop(shard.ownership);
             drop(token);
             let (lost, tasks_aborted, took) = (report.lost, report.tasks_aborted, report.took);
@@ -346,7 +348,7 @@ impl ShardContext {
         };
         Ok(LocalShard {
             running,
-            _admin: admin,
+            admin,
             ownership,
         })
     }

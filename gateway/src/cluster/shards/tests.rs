@@ -192,3 +192,45 @@ async fn copy_of_a_replaced_log_stays_until_it_has_been_moved() {
     start().close(|_| true).await.unwrap();
     assert!(replaced.join("shard-1").is_dir() && !copy.exists());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shard_serves_the_admin_api_until_it_has_drained() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = load_config(folder.path(), FILE);
+    let resources = create_resources(&config, MetricsScope::default(), CancellationToken::new());
+    let (resources, network) = (Arc::new(resources.unwrap()), ShardNetwork::new(2));
+    let (_status, observed) = watch::channel(ClusterStatus::default());
+    (resources.state).join_cluster("plant", "gateway", observed, Arc::clone(&network));
+    let context = ShardContext {
+        resources,
+        network: Some(Arc::clone(&network)),
+        access: AccessControl::new(&config.admin, None),
+        sockets: Sockets::default(),
+    };
+    let _front = context.start_front(&config).await.unwrap();
+    let ((sender, owned), hand_over) = (mpsc::channel(1), CancellationToken::new());
+    let mut shards = OwnedShards::new(context, owned, CancellationToken::new());
+    let shard = OwnedShard {
+        index: 1,
+        epoch: 1,
+        store: Arc::new(MemoryStore::new(u64::MAX, u64::MAX)),
+        hand_over: hand_over.clone(),
+        release: CancellationToken::new().drop_guard(),
+    };
+    sender.send(shard).await.unwrap();
+    while shards.running.is_empty() {
+        let event = shards.next(&config, false).await;
+        assert!(!matches!(event, ShardEvent::FailedToStart(_)), "{event:?}");
+    }
+
+    let is_served = || network.service(1, "admin").is_some();
+    shards.drain(
+        1,
+        Instant::now() + Duration::from_secs(60),
+        HANDOVER_TIMEOUT,
+    );
+    sleep(Duration::from_millis(100)).await;
+    assert!(is_served());
+    hand_over.cancel();
+    eventually("the service has ended", || !is_served()).await;
+}
