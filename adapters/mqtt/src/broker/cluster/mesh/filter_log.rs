@@ -120,13 +120,13 @@ impl FilterLog {
         loop {
             if let Err(error) = self.step(is_expected).await {
                 if !std::mem::replace(&mut has_failed, true) {
-                    warn!(%error, "the cluster's filter log is unavailable, delaying subscriptions");
+                    warn!(code = "CLU007", %error, "filter log is unavailable, delaying subscriptions");
                 }
                 sleep(RETRY_DELAY).await;
                 continue;
             }
             if std::mem::take(&mut has_failed) {
-                info!("the cluster's filter log is available again");
+                info!(code = "CLU008", "filter log is available again");
             }
             let has_changes = timeout(READ_INTERVAL, peers.interest.has_changes.notified());
             is_expected = has_changes.await.is_ok();
