@@ -355,4 +355,4 @@ impl ShardContext {
 }
 
 #[cfg(all(test, feature = "demo"))]
-mod tests;
+pub(super) mod tests;

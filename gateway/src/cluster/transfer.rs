@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use weida_bridge::cluster::{LogPart, PRIMARY_SHARD};
+use weida_bridge::cluster::{LogPart, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::Batch;
 use weida_bridge::{MemoryStore, Store};
@@ -14,7 +14,7 @@ use weida_cluster::{Checkpoints, Restore, erase, read_log, retry, wait_for_silen
 
 use super::{Cluster, labels};
 use crate::config::{StoreSettings, SyncMode};
-use crate::monitor::{BANS_KEY, merge_ban_rows};
+use crate::monitor::{BANS_KEY, merge_ban_rows, merge_shard_bans};
 use crate::process::{DataDir, RunError, fatal, identity, storage_failure};
 use crate::storage;
 
@@ -39,26 +39,29 @@ impl Cluster {
         open(&settings).await
     }
 
-    /// Returns whether the shard's log has all changes up to `checkpoints`.
-    async fn is_intact(&self, shard: usize, checkpoints: Checkpoints) -> Result<bool, RunError> {
-        let log = self.log(LogPart::Shard(shard))?;
-        let verify = async || checkpoints.verify(&*log).await;
+    /// Returns whether a shard's log has all changes up to `checkpoints`.
+    async fn is_intact(
+        &self,
+        log: &dyn ReplicatedLog,
+        checkpoints: Checkpoints,
+    ) -> Result<bool, RunError> {
+        let verify = async || checkpoints.verify(log).await;
         Ok(retry(self.lease, verify).await?.is_some())
     }
 
     fn restore(
         &self,
-        shard: usize,
+        log: Arc<dyn ReplicatedLog>,
         source: Arc<dyn Store>,
         checkpoints: Checkpoints,
-    ) -> Result<Restore, RunError> {
-        Ok(Restore {
-            log: self.log(LogPart::Shard(shard))?,
+    ) -> Restore {
+        Restore {
+            log,
             source,
             checkpoints,
             shards: self.shards,
             lease: self.lease,
-        })
+        }
     }
 
     /// Reads the log of each shard into a store in `folder`, and returns the number of rows. The
@@ -133,47 +136,101 @@ impl Cluster {
             sources.push(source);
         }
 
-        let logs = (0..shards).map(|shard| self.log(LogPart::Shard(shard)));
-        let logs = logs.collect::<Result<Vec<_>, _>>()?;
+        // The announcements and the filters describe the replaced shards.
+        let parts = (0..shards).map(LogPart::Shard).chain([LogPart::Members]);
+        let parts = parts.chain((shards > 1).then_some(LogPart::Filters));
+        let logs = parts
+            .map(|part| self.log(part))
+            .collect::<Result<Vec<_>, _>>()?;
+        self.wait_until_stopped(&logs[..shards], replace).await?;
+        let scratch = ["cluster-import-log", "cluster-import"].map(|name| data_dir.join(name));
+        let copy = self.open_store(scratch[0].clone()).await?;
+        let kept = self.open_store(scratch[1].clone()).await?;
+        let all_bans = self
+            .collect_bans(&logs[..shards], &sources, copy, kept)
+            .await?;
+        let extra = labels::rows(Some(id), shards).put(BANS_KEY, all_bans);
+        let total = rows * (shards / sources.len()) as u64;
+        self.replace_logs(&logs, &sources, extra, |done| progress(done, total))
+            .await?;
+        for folder in scratch {
+            drop(tokio::fs::remove_dir_all(folder).await);
+        }
+        Ok(rows)
+    }
+
+    /// Waits until no gateway can own one of the shards' `logs`.
+    ///
+    /// # Errors
+    /// Fails if a gateway runs, or if the cluster has data that may not be replaced.
+    async fn wait_until_stopped(
+        &self,
+        logs: &[Arc<dyn ReplicatedLog>],
+        replace: bool,
+    ) -> Result<(), RunError> {
         let used =
             try_join_all(logs.iter().map(|log| wait_for_silence(&**log, self.lease))).await?;
         // The local copies may be all that remains of the cluster's store.
-        let saved = self.saved_checkpoints();
-        if !replace && (used.contains(&true) || saved != vec![Checkpoints::default(); shards]) {
+        let has_copies = self.saved_checkpoints() != vec![Checkpoints::default(); self.shards];
+        if !replace && (used.contains(&true) || has_copies) {
             let reason = "the cluster already has a store; add `--replace` to delete it";
             return Err(RunError::fatal(reason.into()));
         }
-        // After an interruption, this folder still has the bans of the erased log.
-        let scratch = data_dir.join("cluster-import");
-        let previous = self.open_store(scratch.clone()).await?;
-        if self
-            .is_intact(PRIMARY_SHARD, Checkpoints::default())
-            .await?
-        {
-            read_log(Arc::clone(&logs[0]), Arc::clone(&previous), self.lease).await?;
+        Ok(())
+    }
+
+    /// Returns a row with the bans in the shards' `logs` and in `sources`. Any shard may be the only
+    /// one that has the last change.
+    ///
+    /// Each log is read into `copy`. `kept` has the bans of the logs that an interrupted import has
+    /// erased.
+    async fn collect_bans(
+        &self,
+        logs: &[Arc<dyn ReplicatedLog>],
+        sources: &[Arc<dyn Store>],
+        copy: Arc<dyn Store>,
+        kept: Arc<dyn Store>,
+    ) -> Result<Vec<u8>, RunError> {
+        let (mut current, mut imported) = (bans(&*kept).await?, Vec::new());
+        for log in logs {
+            if self.is_intact(&**log, Checkpoints::default()).await? {
+                read_log(Arc::clone(log), Arc::clone(&copy), self.lease).await?;
+                current = merge_shard_bans(&current, &bans(&*copy).await?).into();
+            }
         }
-        let (all_bans, _) = merge_ban_rows(&bans(&*previous).await?, &bans(&*sources[0]).await?);
-        // The announcements and the filters describe the replaced shards.
-        let derived = [LogPart::Members].into_iter();
-        let derived = derived.chain((shards > 1).then_some(LogPart::Filters));
-        for part in derived.chain((0..shards).map(LogPart::Shard)) {
-            erase(&*self.log(part)?, self.lease).await?;
+        let keep = async { kept.put(BANS_KEY, current.clone()).await?.await };
+        keep.await.map_err(storage_failure)?;
+        for source in sources {
+            imported = merge_shard_bans(&imported, &bans(&**source).await?);
         }
-        let (mut done, total) = (0, rows * (shards / sources.len()) as u64);
-        for (shard, checkpoints) in saved.into_iter().enumerate() {
+        Ok(merge_ban_rows(&current, &imported).0)
+    }
+
+    /// Erases all `logs`, of which those of the shards come first. Then writes each shard's rows of
+    /// `sources`, followed by `extra`. `progress` receives the number of rows so far.
+    async fn replace_logs(
+        &self,
+        logs: &[Arc<dyn ReplicatedLog>],
+        sources: &[Arc<dyn Store>],
+        extra: Batch,
+        mut progress: impl FnMut(u64),
+    ) -> Result<(), RunError> {
+        let (shard_logs, other_logs) = logs.split_at(self.shards);
+        for log in other_logs.iter().chain(shard_logs) {
+            erase(&**log, self.lease).await?;
+        }
+        let mut done = 0;
+        for (shard, checkpoints) in self.saved_checkpoints().into_iter().enumerate() {
             let is_selected = |key: &[u8]| {
                 done += 1;
-                progress(done, total);
+                progress(done);
                 shard < sources.len() || key.first().is_some_and(|at| SHARDED_TABLES.contains(at))
             };
-            let extra = labels::rows(Some(id), shards).put(BANS_KEY, all_bans.clone());
             let source = Arc::clone(&sources[shard % sources.len()]);
-            let restore = self.restore(shard, source, checkpoints)?;
-            Box::pin(restore.run(is_selected, extra)).await?;
+            let restore = self.restore(Arc::clone(&logs[shard]), source, checkpoints);
+            Box::pin(restore.run(is_selected, extra.clone())).await?;
         }
-        drop(previous);
-        drop(tokio::fs::remove_dir_all(scratch).await);
-        Ok(rows)
+        Ok(())
     }
 
     /// Restores a lost shard from this gateway's copy, if that is complete or if `accepts_loss`.
@@ -184,7 +241,8 @@ impl Cluster {
         accepts_loss: bool,
     ) -> Result<Result<&'static str, &'static str>, RunError> {
         let (mut checkpoints, settings) = (self.saved_checkpoints()[shard], self.copy(shard));
-        if self.is_intact(shard, checkpoints).await? {
+        let log = self.log(LogPart::Shard(shard))?;
+        if self.is_intact(&*log, checkpoints).await? {
             return Ok(Ok("is intact"));
         }
         checkpoints.copy = checkpoints.copy.filter(|_| settings.path.is_dir());
@@ -195,7 +253,7 @@ impl Cluster {
             Some(_) => return Ok(Err("this gateway's copy lacks the last changes")),
             None => return Ok(Err("this gateway has no copy of it")),
         };
-        let restore = self.restore(shard, source, checkpoints)?;
+        let restore = self.restore(log, source, checkpoints);
         let is_replaced = Box::pin(restore.run(|_| true, Batch::new())).await?;
         Ok(Ok(match (is_replaced, checkpoints.copy) {
             (true, _) if is_complete => "was restored from this gateway's copy",
@@ -205,3 +263,7 @@ impl Cluster {
         }))
     }
 }
+
+#[cfg(feature = "demo")]
+#[cfg(test)]
+mod tests;

@@ -89,12 +89,23 @@ fn keep_latest(records: &mut Vec<BanRecord>) {
     });
 }
 
+/// Returns a row with the latest records in the rows of two shards. A damaged row counts as empty.
+#[cfg(feature = "cluster")]
+pub(crate) fn merge_shard_bans(first: &[u8], second: &[u8]) -> Vec<u8> {
+    let mut records = [parse_row(first), parse_row(second)].concat();
+    keep_latest(&mut records);
+    serde_json::to_vec(&records).expect("the keys are strings")
+}
+
+fn parse_row(row: &[u8]) -> Vec<BanRecord> {
+    serde_json::from_slice(row).unwrap_or_default()
+}
+
 /// Returns a row with the bans of a store and of the backup that replaces it, and the clients that
 /// only the backup bans. A damaged row counts as empty.
 pub(crate) fn merge_ban_rows(current: &[u8], backup: &[u8]) -> (Vec<u8>, Vec<String>) {
     let parse = |row| {
-        let records = serde_json::from_slice::<Vec<BanRecord>>(row).unwrap_or_default();
-        let active = records.into_iter().filter(BanRecord::is_active);
+        let active = parse_row(row).into_iter().filter(BanRecord::is_active);
         BTreeMap::from_iter(active.map(|record| (record.info.clients.clone(), record)))
     };
     let (current, mut restored) = (parse(current), parse(backup));

@@ -45,10 +45,10 @@ use crate::telemetry::traces::Tracer;
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
 pub use self::alarms::{Alarm, RaisedAlarm};
-#[cfg(feature = "cluster")]
-pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
 pub use self::bans::{BanError, BanInfo, BanList};
+#[cfg(feature = "cluster")]
+pub(crate) use self::bans::{BanRecord, merge_shard_bans};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};

@@ -13,7 +13,7 @@ use crate::cluster::copies::LocalCopies;
 use crate::config::{ConfigInput, load};
 use crate::process::create_resources;
 
-const FILE: &str = include_str!("../../../tests/running/shards.toml");
+pub(in crate::cluster) const FILE: &str = include_str!("../../../tests/running/shards.toml");
 
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
@@ -24,7 +24,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
     timeout(Duration::from_secs(20), wait).await.expect(what);
 }
 
-fn load_config(folder: &Path, text: &str) -> Arc<Config> {
+pub(in crate::cluster) fn load_config(folder: &Path, text: &str) -> Arc<Config> {
     let (file, data) = (folder.join("gateway.toml"), folder.join("data"));
     std::fs::write(&file, format!("gateway.data_dir = {data:?}\n{text}"))
         .expect("the folder is writable");
