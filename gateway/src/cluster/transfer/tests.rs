@@ -1,6 +1,17 @@
+use std::panic::{AssertUnwindSafe, resume_unwind};
+
+use futures_util::FutureExt as _;
 use tempfile::TempDir;
-use weida_bridge::GatewayId;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::testing::MemoryLog;
+use weida_bridge::store::KeyRange;
+use weida_bridge::{BoxFuture, GatewayId};
+use weida_cluster::{
+    ClusterError, ClusterStatus, Coordinator, Links, OwnedShard, Profile, ShardStorage,
+};
 
 use super::*;
 use crate::cluster::shards::tests::{FILE, load_config};
@@ -61,6 +72,62 @@ impl Fixture {
             .unwrap();
         copy
     }
+
+    async fn keys(&self, shard: usize) -> Vec<Bytes> {
+        let rows = self.read(shard).await.scan(KeyRange::all(), 100).await;
+        rows.unwrap().into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Starts a gateway, and returns its task and the shards that it takes over.
+    fn start_gateway(
+        &self,
+    ) -> (
+        JoinSet<Result<(), ClusterError>>,
+        mpsc::Receiver<OwnedShard>,
+    ) {
+        let site = Arc::new(Site(self.logs.to_vec()));
+        let coordinator = Coordinator {
+            members_log: Arc::clone(&self.logs[2]),
+            storage: Arc::clone(&site) as _,
+            links: site,
+            notes: watch::channel(serde_json::Value::Null).1,
+            profile: Profile {
+                name: "first".into(),
+                ..Profile::default()
+            },
+            shards: 2,
+            lease: self.cluster.lease,
+            log_slack: u64::from(u32::MAX),
+            status: watch::Sender::new(ClusterStatus::default()),
+        };
+        let ((sender, owned), mut task) = (mpsc::channel(2), JoinSet::new());
+        task.spawn(coordinator.run(sender, CancellationToken::new()));
+        (task, owned)
+    }
+}
+
+/// A gateway's access to the logs.
+#[derive(Debug)]
+struct Site(Vec<Arc<dyn ReplicatedLog>>);
+
+impl ShardStorage for Site {
+    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
+        Ok(Arc::clone(&self.0[shard]))
+    }
+
+    fn open(&self, _shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
+        Box::pin(async { Ok(empty_store()) })
+    }
+}
+
+impl Links for Site {
+    fn is_connected(&self, _address: &str) -> bool {
+        true
+    }
+
+    fn is_closed(&self, _address: &str) -> bool {
+        false
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,4 +151,58 @@ async fn import_keeps_the_bans_of_both_stores() {
         let row = bans(&*fixture.read(shard).await).await.unwrap();
         assert_eq!(merge_ban_rows(b"", &row).1, ["user:ann", "user:bob"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_fails_while_a_gateway_runs_and_waits_for_one_that_was_killed() {
+    let (fixture, sources) = (Fixture::new(), [empty_store()]);
+    let (mut gateway, mut owned) = fixture.start_gateway();
+    let _shard = timeout(fixture.cluster.lease, owned.recv())
+        .await
+        .unwrap()
+        .unwrap();
+    let error = fixture.import(&sources, drop).await.unwrap_err();
+    assert!(error.reason.contains("first is active"), "{error:?}");
+    gateway.shutdown().await;
+    let killed_at = Instant::now();
+    fixture.import(&sources, drop).await.unwrap();
+    assert!(killed_at.elapsed() >= fixture.cluster.lease);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_shard_starts_on_an_unfinished_import() {
+    let (fixture, ban) = (Fixture::new(), ("!bans", r#"[{"clients": "user:ann"}]"#));
+    fixture
+        .import(&[store(&[ban, ("Z", "old")]).await], drop)
+        .await
+        .unwrap();
+    let sources = [store(&[("P spooled", "1"), ("S", "1")]).await];
+    let crashing = fixture.import(&sources, |_| resume_unwind(Box::new(())));
+    AssertUnwindSafe(crashing).catch_unwind().await.unwrap_err();
+    let (mut gateway, mut owned) = fixture.start_gateway();
+    timeout(3 * fixture.cluster.lease, owned.recv())
+        .await
+        .unwrap_err();
+    gateway.shutdown().await;
+
+    fixture.import(&sources, drop).await.unwrap();
+    let all = ["!bans", "!id", "!shards", "P spooled", "S"];
+    assert_eq!(fixture.keys(0).await, all);
+    assert_eq!(fixture.keys(1).await, ["!bans", "!id", "!shards", "S"]);
+    let (_gateway, mut owned) = fixture.start_gateway();
+    let shard = timeout(fixture.cluster.lease, owned.recv())
+        .await
+        .unwrap()
+        .unwrap();
+    let row = bans(&*shard.store).await.unwrap();
+    assert_eq!(merge_ban_rows(b"", &row).1, ["user:ann"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_of_several_shards_returns_to_the_same_shards() {
+    let fixture = Fixture::new();
+    let sources = [store(&[("S 0", "1")]).await, store(&[("P 1", "1")]).await];
+    fixture.import(&sources, drop).await.unwrap();
+    assert_eq!(fixture.keys(0).await, ["!bans", "!id", "!shards", "S 0"]);
+    assert_eq!(fixture.keys(1).await, ["!bans", "!id", "!shards", "P 1"]);
 }

@@ -473,3 +473,45 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         "{output}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_without_a_stream_or_a_copy_continues_empty_once_its_loss_is_accepted() {
+    const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = 2\n\
+        bind = '127.0.0.1:0'";
+    let (servers, site) = ([NatsServer::start(NatsVersion::Current).await], Site::new());
+    site.configure(&site.folder.path().join("key"), &servers, CLUSTER);
+    let (reader_id, device_id) = (id_on_shard("reader", 0, 2), id_on_shard("device", 1, 2));
+    let send_and_receive = async |payload: &[u8]| {
+        let mut reader = Client::connect(site.mqtt, &reader_id).await;
+        if !reader.has_session {
+            let subscribe = [&[0, 1][..], &encode_string("plant/#"), &[1]].concat();
+            reader.request(&packet(0x82, &subscribe)).await.unwrap();
+        }
+        let mut device = Client::connect(site.mqtt, &device_id).await;
+        let exactly_once = [&encode_string("plant/1")[..], &[0, 1], payload].concat();
+        device.request(&packet(0x34, &exactly_once)).await.unwrap();
+        device.request(&packet(0x62, &[0, 1])).await.unwrap();
+        // The reader's last PUBACK may not have been stored.
+        while reader.next_message().await.unwrap() != payload {}
+    };
+    // The second owner of shard 1 skips sequence numbers.
+    for payload in [b"1", b"2"] {
+        let mut gateway = site.start("LIF001").await;
+        send_and_receive(payload).await;
+        gateway.stop(TIMEOUT).await.unwrap();
+    }
+
+    let nats = NatsClient::connect(&servers[0]).await;
+    let deleted = nats.api_request("STREAM.DELETE.WEIDA_SHARD_1_plant", json!({}));
+    assert_eq!(deleted.await["success"], true);
+    std::fs::remove_dir_all(site.folder.path().join("data/cluster-copy/shard-1")).unwrap();
+    let _gateway = site.start("CLU006").await;
+    site.expect(&["cluster", "recover"], "add `--accept-loss`")
+        .await;
+    let (is_ok, output) = site.command(&["cluster", "recover", "--accept-loss"]).await;
+    assert!(
+        is_ok && output.contains("shard 1 continues empty"),
+        "{output}"
+    );
+    send_and_receive(b"3").await;
+}
