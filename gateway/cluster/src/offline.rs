@@ -165,7 +165,7 @@ impl Restore {
                 {
                     rows.retain(|(Write::Put(key, _) | Write::Delete(key))| is_selected(key));
                     writer.append_rows(&rows).await?;
-                    // Many rows in a row may not be selected.
+                    // Only an append renews the lease, and many pages may have no selected row.
                     writer.renew_lease(Instant::now());
                 }
                 writer.append_rows(extra.writes()).await?;

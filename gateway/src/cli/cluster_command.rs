@@ -93,7 +93,9 @@ fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<u8, u8> {
         let outcome = block_on(runtime(&cluster.config)?, recover);
         let advice = match shard["later_copy"] {
             Value::String(_) => format!("run this on {}", sanitize(&shard["later_copy"])),
-            _ if is_latest => "no running gateway has a later one, so add `--accept-loss`".into(),
+            _ if is_latest => {
+                "no other running gateway has a more recent copy, so add `--accept-loss`".into()
+            }
             _ => "the gateways have not compared their copies yet, so try again".into(),
         };
         match outcome.map_err(|error| terminal::fail_with(error.reason))? {

@@ -20,8 +20,8 @@ use crate::monitor::{BanRecord, GatewayState};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of bans that a gateway announces at once from each of two places in its list: the
-/// newest ones, and a position that advances with each [`INTERVAL`].
+/// The number of bans in a page. An announcement has two pages: the newest bans, and a page of
+/// older ones that changes with each [`INTERVAL`], so that all are announced in turn.
 const BAN_PAGE: usize = 32;
 
 /// The tables that decide what happens to clients and messages.
@@ -29,7 +29,7 @@ const COMPARED_TABLES: [&str; 6] = ["acl", "broker", "credential", "listener", "
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Notes {
+struct OperatorState {
     /// The hash of each of the [`COMPARED_TABLES`].
     configuration: BTreeMap<String, String>,
     failures: Vec<SharedFailures>,
@@ -39,7 +39,7 @@ struct Notes {
     bans: Vec<BanRecord>,
 }
 
-impl Notes {
+impl OperatorState {
     fn of(gateway: &GatewayView) -> Self {
         Self::deserialize(&gateway.notes).unwrap_or_default()
     }
@@ -58,7 +58,7 @@ fn hash_tables(settings: &Settings, broker: &str) -> BTreeMap<String, String> {
 /// Describes how the configuration of `gateway` differs from that of the one that reports.
 pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayView) -> Option<String> {
     let own = status.gateways.iter().find(|gateway| gateway.is_self)?;
-    let [ours, mut theirs] = [own, gateway].map(|gateway| Notes::of(gateway).configuration);
+    let [ours, mut theirs] = [own, gateway].map(|gateway| OperatorState::of(gateway).configuration);
     theirs.retain(|table, hash| ours.get(table).is_some_and(|own| own != hash));
     let tables = Vec::from_iter(theirs.keys().map(|table| format!("[[{table}]]"))).join(", ");
     let own = &own.name;
@@ -76,7 +76,7 @@ pub(crate) async fn exchange(
     mut status: watch::Receiver<ClusterStatus>,
     notes: watch::Sender<Value>,
 ) -> Infallible {
-    let (mut own, mut hashed, mut offset) = (Notes::default(), Arc::default(), 0);
+    let (mut own, mut hashed, mut offset) = (OperatorState::default(), Arc::default(), 0);
     let (bans, mut ticks) = (state.bans(), interval(INTERVAL));
     let mut records = bans.records.subscribe();
     records.mark_changed();
@@ -95,7 +95,7 @@ pub(crate) async fn exchange(
         let mut others = status.borrow().gateways.clone();
         others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
         let is_owner = Vec::from_iter(others.iter().map(|gateway| !gateway.shards.is_empty()));
-        let others = Vec::from_iter(others.iter().map(Notes::of));
+        let others = Vec::from_iter(others.iter().map(OperatorState::of));
         // A flood of logins must not cause more announcements than there are ticks.
         if is_tick {
             let failures = others.iter().flat_map(|other| other.failures.clone());
@@ -116,7 +116,7 @@ pub(crate) async fn exchange(
         if latest.has_changed() {
             continue;
         }
-        let has_all = |other: &Notes| other.bans_hash == own.bans_hash;
+        let has_all = |other: &OperatorState| other.bans_hash == own.bans_hash;
         let is_shared = others.iter().all(has_all);
         let is_at_owner = (others.iter().zip(is_owner)).any(|(other, owns)| owns && has_all(other));
         let newest = latest.first().map_or(0, |record| record.version);

@@ -50,7 +50,8 @@ pub struct BanInfo {
 /// A ban, or the end of one. A later record of the same clients compares as greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BanRecord {
-    /// The time of the change in milliseconds since the Unix epoch, or a higher number.
+    /// The time of the change in milliseconds since the Unix epoch. It is raised above all known
+    /// versions, so that a change also wins against one from a gateway whose clock is ahead.
     #[serde(default)]
     pub(crate) version: u64,
     #[serde(flatten)]
@@ -175,7 +176,9 @@ impl BanList {
         let saved = saved.unwrap_or_default();
         self.stores.lock().insert(shard, store);
         let has_others = self.stores.lock().len() > 1;
-        if self.merge(saved.clone()) && has_others || *self.records.borrow() != saved {
+        let has_news = self.merge(saved.clone());
+        let is_outdated = *self.records.borrow() != saved;
+        if is_outdated || (has_news && has_others) {
             // After a failure, the next change saves them.
             drop(self.save().await);
         }

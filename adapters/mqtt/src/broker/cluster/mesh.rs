@@ -3,8 +3,8 @@
 //! Each shard opens one channel to every other:
 //!
 //! ```text
-//! sender --- Ping, Publish ---------------------------------------> receiver
-//!        <-- Pong, Logged, Result, Reply, Slow, Stalled, Retry ---
+//! sender --- Ping, Publish -----------------------------------------------> receiver
+//!        <-- Pong, FiltersChanged, Result, Reply, Slow, Stalled, Retry ---
 //! ```
 //!
 //! The sender matches its publishes against the receiver's filters (see `remote`), which it reads

@@ -27,7 +27,7 @@ pub(crate) use self::forward::{
 };
 use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
-pub(super) use self::link::TICK;
+pub(super) use self::link::{ConfirmedFilters, TICK};
 use self::link::{Link, WHOLE_SHARD};
 use self::result::Completion;
 pub(crate) use self::result::{ForwardResult, Forwarded};

@@ -116,9 +116,10 @@ pub(super) async fn run(mesh: Arc<MeshState>, log: Arc<dyn ReplicatedLog>) {
 
 impl FilterLog {
     async fn run(mut self) -> Infallible {
-        let (peers, mut has_failed, mut is_expected) = (Arc::clone(&self.mesh.peers), false, true);
+        let (peers, mut has_failed, mut has_reported_change) =
+            (Arc::clone(&self.mesh.peers), false, true);
         loop {
-            if let Err(error) = self.step(is_expected).await {
+            if let Err(error) = self.step(has_reported_change).await {
                 if !std::mem::replace(&mut has_failed, true) {
                     warn!(code = "CLU007", %error, "filter log is unavailable, delaying subscriptions");
                 }
@@ -129,16 +130,16 @@ impl FilterLog {
                 info!(code = "CLU008", "filter log is available again");
             }
             let has_changes = timeout(READ_INTERVAL, peers.interest.has_changes.notified());
-            is_expected = has_changes.await.is_ok();
+            has_reported_change = has_changes.await.is_ok();
         }
     }
 
     /// Appends the changes, reads to the end, and then appends a snapshot if that is due.
-    async fn step(&mut self, is_expected: bool) -> Result<(), LogError> {
+    async fn step(&mut self, has_reported_change: bool) -> Result<(), LogError> {
         if self.changes_left > 0 {
             self.write(false).await?;
         }
-        let first = self.read(is_expected).await?;
+        let first = self.read(has_reported_change).await?;
         let (own, epoch) = (&self.sources[self.mesh.shard.index], self.mesh.shard.epoch);
         let seen = own.stamp;
         if self.changes_left > 0 && seen == self.stamp && own.snapshot >= Some(first) {
@@ -216,8 +217,8 @@ impl FilterLog {
     }
 
     /// Reads to the end of the log and renews the lease. Returns the position of the first record.
-    /// `is_expected` is whether a shard has reported a change.
-    async fn read(&mut self, is_expected: bool) -> Result<u64, LogError> {
+    /// `has_reported_change` is whether a shard has reported a change.
+    async fn read(&mut self, has_reported_change: bool) -> Result<u64, LogError> {
         let (peers, started) = (Arc::clone(&self.mesh.peers), Instant::now());
         let bounds = self.log.bounds().await?;
         if !(bounds.start..=bounds.end).contains(&self.next.0) {
@@ -225,7 +226,8 @@ impl FilterLog {
         }
         let mut progress_at = started;
         // A log that was replaced can have the same length.
-        let mut must_check = (is_expected || !peers.knows_all()) && self.next.0 > bounds.start;
+        let mut must_check =
+            (has_reported_change || !peers.knows_all()) && self.next.0 > bounds.start;
         while must_check || self.next.0 < bounds.end {
             let before = self.next.0;
             // The last record is read again, because a new log may have grown past its position.

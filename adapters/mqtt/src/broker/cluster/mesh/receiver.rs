@@ -132,7 +132,7 @@ impl InboundChannel {
                 () = &mut stopped, if is_open => is_open = false,
                 version = logged.wait(next) => {
                     next = version + 1;
-                    self.send(&ReceiverFrame::Logged(self.mesh.peers.clock()));
+                    self.send(&ReceiverFrame::FiltersChanged(self.mesh.peers.clock()));
                 }
                 result = poll_fn(|cx| self.poll_step(&mut frames, is_open, cx)) => {
                     has_more = result?;
@@ -176,8 +176,11 @@ impl InboundChannel {
                     if self.received.last.0 != id {
                         self.received.last = (id, 0);
                     }
-                    if confirmed.0 == mesh.id {
-                        mesh.peers.interest.versions.finish(self.shard, confirmed.1);
+                    if confirmed.id == mesh.id {
+                        mesh.peers
+                            .interest
+                            .versions
+                            .finish(self.shard, confirmed.version);
                     }
                     self.send(&ReceiverFrame::Pong(
                         mesh.journal.health() == StoreHealth::Full,

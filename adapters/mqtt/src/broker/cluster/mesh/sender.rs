@@ -89,7 +89,7 @@ async fn receive(mesh: &MeshState, shard: usize, io: ReadHalf<Channel>) -> io::R
     loop {
         match frames::decode(frames.next().await)? {
             ReceiverFrame::Pong(is_full) => link.set_present(is_full),
-            ReceiverFrame::Logged(clock) => {
+            ReceiverFrame::FiltersChanged(clock) => {
                 mesh.peers.observe(clock);
                 mesh.peers.interest.has_changes.notify_one();
             }

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::broker::cluster::remote::ConfirmedFilters;
 use crate::broker::cluster::{ForwardResult, PublishFrame};
 use crate::broker::store::rows::MessageRow;
 
-pub(super) const VERSION: u64 = 3;
+pub(super) const VERSION: u64 = 4;
 
 /// A frame from the shard that has opened the channel.
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,8 +15,8 @@ pub(super) enum SenderFrame<'a> {
     Ping {
         /// Changes when the sequence numbers start again.
         id: u64,
-        /// The last filters of the receiver that the sender has read: their ID and their version.
-        confirmed: (u64, u64),
+        /// The last filters of the receiver that the sender has read.
+        confirmed: ConfirmedFilters,
     },
     Publish(Box<PublishFrame<'a>>),
 }
@@ -26,7 +27,7 @@ pub(super) enum ReceiverFrame<'a> {
     /// A sign of life, and whether the receiver's store is full.
     Pong(bool),
     /// The receiver has appended to the filter log. The value is its clock for retained messages.
-    Logged(u64),
+    FiltersChanged(u64),
     /// The result of the message with this sequence number.
     Result(u64, ForwardResult),
     /// The result of a request.

@@ -5,6 +5,13 @@
 //! *unreachable*, which means without a channel or silent, the message is *set aside* instead: it
 //! is written to this shard's store, and its publisher continues. It keeps its place in the queue,
 //! also at the next owner of this shard, so no message can overtake it.
+//!
+//! An exactly-once message needs its row in this shard's store before it is sent. While that store
+//! is full or failing, one of two things happens:
+//!
+//! - If its publisher can repeat it, it is *held* with that publisher's later messages until the
+//!   store is healthy. Those of other publishers pass, so the other shard receives it *late*.
+//! - Otherwise it is sent *unstored*, like an at-least-once message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,6 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::warn;
@@ -51,6 +59,14 @@ const READY: u8 = 2;
 const CONGESTED: u8 = 4;
 const REFUSES_DURABLE: u8 = 8;
 const REFUSES_ALL: u8 = 16;
+
+/// The last filters of the other shard that this one has read from the filter log.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct ConfirmedFilters {
+    /// The ID of the mesh that has written them.
+    pub(crate) id: u64,
+    pub(crate) version: u64,
+}
 
 /// A message to send.
 pub(crate) struct Outgoing {
@@ -118,8 +134,7 @@ struct State {
     window: FxHashSet<u64>,
     silent_ticks: u32,
     needs_ping: bool,
-    /// The ID and the version of the other shard's last filters in the log.
-    confirmed: (u64, u64),
+    confirmed: ConfirmedFilters,
     is_up: bool,
     is_unreachable: bool,
     /// Whether the other shard's store is full.
@@ -356,19 +371,20 @@ impl Link {
 
     /// Tells the other shard that its filters up to `version` have been applied.
     pub(crate) fn confirm(&self, id: u64, version: u64) {
-        self.update(|state| (state.confirmed, state.needs_ping) = ((id, version), true));
+        let confirmed = ConfirmedFilters { id, version };
+        self.update(|state| (state.confirmed, state.needs_ping) = (confirmed, true));
         self.has_work.notify_one();
     }
 
     /// If a ping is due, returns the last arguments of [`confirm`](Self::confirm).
-    pub(crate) fn take_ping(&self) -> Option<(u64, u64)> {
+    pub(crate) fn take_ping(&self) -> Option<ConfirmedFilters> {
         self.update(|state| std::mem::take(&mut state.needs_ping).then_some(state.confirmed))
     }
 
     /// Takes the next messages to send. Returns the commit that the following one waits for.
     ///
     /// While the store is full or failing, a message that needs its row is held back instead, with
-    /// the later ones of its publisher. It would be repeated after a crash.
+    /// the later ones of its publisher. Otherwise the subscriber would get it twice after a crash.
     pub(crate) fn take(&self, max_bytes: usize, batch: &mut Vec<Outgoing>) -> JournalToken {
         let (state, mut bytes) = (&mut *self.state.lock(), 0);
         let is_healthy = self.journal.health() == StoreHealth::Healthy;
