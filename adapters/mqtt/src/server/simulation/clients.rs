@@ -41,7 +41,7 @@ pub(super) struct Client {
     reconnects: bool,
 }
 
-struct Connection {
+pub(super) struct Connection {
     channel: Channel,
     decoder: Decoder,
     input: BytesMut,
@@ -73,12 +73,29 @@ fn connect(id: &str, is_clean: bool) -> Connect {
     connect
 }
 
+/// Returns the CONNECT of a clean session with the will `offline`.
+pub(super) fn connect_with_will(id: &str, topic: &str, retain: bool) -> Connect {
+    let mut connect = connect(id, true);
+    connect.will = Some(Will {
+        topic: TopicName::parse(topic).unwrap(),
+        payload: Bytes::from_static(b"offline"),
+        qos: QoS::AtLeastOnce,
+        retain,
+        properties: WillProperties::default(),
+    });
+    connect
+}
+
 fn ack(packet_id: PacketId) -> Ack {
     Ack::new(packet_id, ReasonCode::Success)
 }
 
 impl Connection {
-    async fn open(world: &Arc<World>, gateway: usize, connect: &Connect) -> Option<Self> {
+    pub(super) async fn open(
+        world: &Arc<World>,
+        gateway: usize,
+        connect: &Connect,
+    ) -> Option<Self> {
         let mut connection = Self {
             channel: world.connect(gateway)?,
             decoder: Decoder::client(Version::V311, Limits::default()),
@@ -97,7 +114,7 @@ impl Connection {
         }
     }
 
-    async fn send(&mut self, packet: &Packet) {
+    pub(super) async fn send(&mut self, packet: &Packet) {
         let mut bytes = BytesMut::new();
         Encoder::new(Version::V311)
             .encode(packet, &mut bytes)
@@ -132,16 +149,11 @@ impl Client {
     /// Creates a client with random IDs that keeps its status on `topic`, and may `retain` it.
     /// Unless it `reconnects`, it vanishes at the end at the latest.
     pub(super) fn device(topic: String, reconnects: bool, retain: bool) -> Self {
-        let mut client = Self::persistent(String::new(), []);
-        (client.connect.clean_start, client.reconnects) = (true, reconnects);
-        client.connect.will = Some(Will {
-            topic: TopicName::parse(&topic).unwrap(),
-            payload: Bytes::from_static(b"offline"),
-            qos: QoS::AtLeastOnce,
-            retain,
-            properties: WillProperties::default(),
-        });
-        client
+        Self {
+            connect: connect_with_will("", &topic, retain),
+            reconnects,
+            ..Self::persistent(String::new(), [])
+        }
     }
 
     pub(super) async fn run(mut self, world: Arc<World>) {

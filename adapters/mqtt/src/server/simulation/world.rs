@@ -122,7 +122,7 @@ pub(super) struct State {
     /// The current process of each gateway.
     processes: [Option<Arc<Node>>; SHARDS],
     /// The current fault, with its gateway.
-    fault: Option<(Fault, usize)>,
+    pub(super) fault: Option<(Fault, usize)>,
     /// The number of times that a fault has started or ended, for each gateway.
     disturbances: [u64; SHARDS],
     /// The number of clients that have not finished their scripts.
@@ -208,6 +208,11 @@ impl World {
 
     fn node(&self, gateway: usize) -> Option<Arc<Node>> {
         self.state().processes[gateway].clone()
+    }
+
+    /// Cuts a gateway off for good, without a takeover of its shard.
+    pub(super) fn kill(&self, gateway: usize) {
+        self.node(gateway).unwrap().dead.cancel();
     }
 
     fn has(&self, faults: &[Fault], gateway: usize) -> bool {

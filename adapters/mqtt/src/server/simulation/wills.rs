@@ -1,0 +1,110 @@
+//! The wills of connections that their shard does not read while their gateway is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::clients::{Client, Connection, Step, connect_with_will, message};
+use super::id_on;
+use super::world::{Cluster, Fault, World};
+use crate::codec::{Packet, PacketId, Publish, QoS};
+
+/// The topic of each device, whether it retains its status, and whether it comes back.
+const DEVICES: [(&str, bool, bool); 4] = [
+    ("s/back", true, true),
+    ("s/back/live", false, true),
+    ("s/gone", true, false),
+    ("s/gone/live", false, false),
+];
+
+fn publish(id: u16, topic: &str, payload: &str, retain: bool) -> Packet {
+    Packet::Publish(Publish {
+        packet_id: PacketId::new(id),
+        ..message(topic, payload, QoS::AtLeastOnce, retain)
+    })
+}
+
+async fn wait(secs: u64) {
+    sleep(Duration::from_secs(secs)).await;
+}
+
+/// Connects a device under a new client ID to `shard`, and publishes its status.
+async fn come_online(
+    world: &Arc<World>,
+    gateway: usize,
+    shard: usize,
+    (topic, retain): (&str, bool),
+) -> Connection {
+    let id = id_on(shard, &format!("{topic}@{gateway}"));
+    let connect = connect_with_will(&id, topic, retain);
+    let mut connection = Connection::open(world, gateway, &connect).await.unwrap();
+    connection.send(&publish(1, topic, "online", retain)).await;
+    connection
+}
+
+/// Devices use shard 0 through gateway 2. The store of `full_shard` fills up, and each device sends
+/// `count` messages, which makes shard 0 stop reading. Gateway 2 is then killed, and some devices
+/// come back before the store recovers.
+async fn assert_wills_keep_their_order(full_shard: usize, count: u16) {
+    let world = World::new(0, None);
+    let (mut cluster, mut tasks) = (Cluster::start(&world, true).await, JoinSet::new());
+    let mut subscribe = |name, filter: &str| {
+        let client = Client::persistent(id_on(1, name), [Step::Subscribe(filter.into())]);
+        tasks.spawn(client.run(Arc::clone(&world)));
+    };
+    subscribe("reader", "s/#");
+    subscribe("collector", "data");
+    wait(2).await;
+    let mut old = Vec::new();
+    for (topic, retain, _) in DEVICES {
+        old.push(come_online(&world, 2, 0, (topic, retain)).await);
+    }
+    wait(1).await;
+    world.state().fault = Some((Fault::FullStore, full_shard));
+    old[0].send(&publish(2, "data", "first", true)).await;
+    wait(2).await;
+    for connection in &mut old {
+        for id in 3..3 + count {
+            connection.send(&publish(id, "data", "next", true)).await;
+        }
+        wait(1).await;
+        connection.send(&Packet::Pingreq).await;
+    }
+    wait(1).await;
+    world.kill(2);
+    if full_shard == 1 {
+        // The connections stay paused, and the new ones must be able to publish.
+        world.state().fault = None;
+    }
+    wait(4).await;
+    let mut new = Vec::new();
+    for (topic, retain, _) in DEVICES.into_iter().filter(|device| device.2) {
+        new.push(come_online(&world, 1, 1, (topic, retain)).await);
+    }
+    wait(2).await;
+    world.state().fault = None;
+    wait(30).await;
+    subscribe("auditor", "s/#");
+    wait(5).await;
+    cluster.check();
+    let view = super::view(&world.state());
+    let status = |name, topic: &str| view[&(id_on(1, name), topic.to_owned())].concat();
+    let live = DEVICES.map(|(topic, ..)| status("reader", topic));
+    assert_eq!(live, ["online", "online", "offline", "offline"]);
+    let retained = ["s/back", "s/gone"].map(|topic| status("auditor", topic));
+    assert_eq!(retained, ["online", "offline"]);
+}
+
+/// A publish for the full shard is not acknowledged, so shard 0 closes the connection after 20 s.
+#[tokio::test(start_paused = true)]
+async fn will_precedes_later_messages_if_a_paused_connection_times_out() {
+    Box::pin(assert_wills_keep_their_order(1, 1)).await;
+}
+
+/// Too many acknowledgements wait for the store. Afterwards, the shard reads an old PINGREQ.
+#[tokio::test(start_paused = true)]
+async fn will_precedes_later_messages_if_a_paused_connection_resumes() {
+    Box::pin(assert_wills_keep_their_order(0, 1300)).await;
+}
