@@ -4,8 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
+use weida_bridge::adapter::RouteStats;
 use weida_bridge::config::Size;
-use weida_bridge::{Component as _, MemoryRouteTable, Outcome};
+use weida_bridge::{
+    Component as _, ComponentContext, MemoryRouteTable, Outcome, RouteId, RouteTable,
+    RouteTableError, SinkHandle, SourceHandle,
+};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{Bind, Config, SessionExpiry, TopicFilter};
 use weida_testkit::free_address;
@@ -182,6 +186,68 @@ async fn route_gets_each_message_once_while_its_filters_change() {
             client.publish_acked(topic, b"").await;
         }
         assert_eq!(probe.seen(), expected);
+    }
+}
+
+/// Gives names to the routes `x` and `y`. Their counters identify their engines.
+#[derive(Debug)]
+struct NamedRoutes {
+    table: MemoryRouteTable,
+    name_of_x: &'static str,
+    stats: [Arc<RouteStats>; 2],
+}
+
+impl NamedRoutes {
+    fn index(&self, route: &RouteId) -> usize {
+        usize::from(route.as_str() != self.name_of_x)
+    }
+}
+
+impl RouteTable for NamedRoutes {
+    fn source(&self, route: &RouteId) -> Result<SourceHandle, RouteTableError> {
+        self.table.source(&["x", "y"][self.index(route)].into())
+    }
+
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, RouteTableError> {
+        Err(RouteTableError::UnknownRoute)
+    }
+
+    fn stats(&self, route: &RouteId) -> Arc<RouteStats> {
+        Arc::clone(&self.stats[self.index(route)])
+    }
+}
+
+#[tokio::test]
+async fn backlog_stays_with_its_route_when_routes_swap_names() {
+    let (table, stats) = (MemoryRouteTable::new(), <[Arc<RouteStats>; 2]>::default());
+    let [x, y] = ["x", "y"].map(|route| table.add_ingress(route, Outcome::Receipt));
+    let named = |name_of_x| {
+        Arc::new(NamedRoutes {
+            table: table.clone(),
+            name_of_x,
+            stats: stats.clone(),
+        })
+    };
+    let mut config = config();
+    config.ingress = vec![push_route("a", "x/#"), push_route("b", "y/#")];
+    let server = TestServer::with_route_table(config.clone(), named("a")).await;
+    let mut client = server.client("c").await;
+    table.route("x").set_paused(true);
+    for topic in ["x/1", "x/2"] {
+        client.publish(topic, b"", QoS::AtLeastOnce).await;
+    }
+    client.ping().await;
+
+    config.ingress = vec![push_route("b", "x/#"), push_route("a", "y/#")];
+    let cx = ComponentContext::new(named("b"));
+    server.handle.prepare(&config, &cx).unwrap().apply().await;
+    for topic in ["x/3", "x/4", "y/1"] {
+        client.publish(topic, b"", QoS::AtLeastOnce).await;
+    }
+    assert_eq!(y.next().await.topic.as_str(), "y/1");
+    table.route("x").set_paused(false);
+    for topic in ["x/1", "x/2", "x/3", "x/4"] {
+        assert_eq!(x.next().await.topic.as_str(), topic);
     }
 }
 
