@@ -6,8 +6,9 @@
 //!
 //! The forwarding engine has no rules, store or metrics. It holds each message until the route on
 //! shard 0 has decided its outcome, and its size limits the receiver's backlog.
-//! [`wire`] describes the protocol.
+//! [`directory`] pairs it with that route, and [`wire`] describes the protocol.
 
+mod directory;
 mod receiver;
 mod registry;
 mod sender;
@@ -16,17 +17,18 @@ mod stored;
 mod tests;
 mod wire;
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
+use weida_bridge::RouteId;
+use weida_bridge::cluster::{Shard, ShardNetwork};
 use weida_bridge::engine::ForwardHandle;
 
-pub(super) use self::registry::ShardForwarder;
-use crate::config::RouteConfig;
+use self::directory::Directory;
 use crate::route::{RouteHandle, RouteShared};
 use crate::storage::Persistence;
 
@@ -34,62 +36,39 @@ use crate::storage::Persistence;
 /// again. Wills and QoS 0 messages are lost, and the drain reports them.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// A shard's access to the other shards, and the steps of its shutdown.
-#[derive(Debug, Clone)]
-pub(crate) struct ForwardContext {
-    pub(crate) network: Arc<ShardNetwork>,
-    pub(crate) shard: Shard,
-    /// Cancelled when the routes must accept no more messages from other shards.
-    pub(crate) stop_sources: CancellationToken,
-    /// Cancelled when the listeners stop reading.
-    pub(crate) stop_components: CancellationToken,
-    /// Cancelled when the listeners have stopped.
-    pub(crate) close_routes: CancellationToken,
+/// The [`Forwarder`](crate::route::registry::Forwarder) of one of several shards.
+pub(super) struct ShardForwarder {
+    network: Arc<ShardNetwork>,
+    shard: Shard,
+    directory: watch::Sender<Directory>,
+    /// Starts the task that sends or receives the list of the routes of shard 0.
+    start_listing: Once,
 }
 
-/// Returns the name of a route's service. While shards disagree on whether the route carries
-/// requests, they do not connect.
-pub(crate) fn service_name(config: &RouteConfig) -> String {
-    match config.route.is_request {
-        true => format!("request-route/{}", config.route.id),
-        false => format!("route/{}", config.route.id),
-    }
-}
-
-impl ForwardContext {
-    /// Returns whether this shard runs all routes itself.
-    pub(crate) const fn is_primary(&self) -> bool {
-        self.shard.index == PRIMARY_SHARD
-    }
-
-    /// Passes the messages of other shards to `route`, until it has closed in a shutdown.
-    pub(crate) async fn receive(self, route: Arc<RouteShared>, service: String) {
-        let give_up = async {
-            self.close_routes.cancelled().await;
-            tokio::time::sleep(STOP_GRACE).await;
-        };
-        tokio::select! {
-            () = receiver::run(&self, &route, &service) => {}
-            () = give_up => {}
-        }
-    }
-
-    /// Runs the forwarding engine `route`, until the listeners have stopped.
-    pub(crate) async fn send(self, route: Arc<RouteShared>, service: String) {
+impl ShardForwarder {
+    /// Runs the forwarding engine `route`, which is called `name`. It ends when the listeners have
+    /// stopped, which they start at `stop_components` and finish at `close_routes`.
+    async fn send(
+        self: Arc<Self>,
+        route: Arc<RouteShared>,
+        name: RouteId,
+        stop_components: CancellationToken,
+        close_routes: CancellationToken,
+    ) {
         let engine = &route.engine;
         let handle = ForwardHandle::new(engine.clone());
         let forward = async {
             while route.wait_until_running().await {
                 tokio::select! {
-                    never = sender::run(&self, &handle, &service) => match never {},
+                    never = sender::run(&self, &route, &name, &handle) => match never {},
                     () = route.wait_until_stopped() => handle.disconnected(true),
                 }
             }
         };
         let stopped = async {
-            self.stop_components.cancelled().await;
+            stop_components.cancelled().await;
             let finished = async {
-                self.close_routes.cancelled().await;
+                close_routes.cancelled().await;
                 engine.finished().await;
             };
             timeout(STOP_GRACE, finished).await.unwrap_or_default();
@@ -102,7 +81,7 @@ impl ForwardContext {
         }
         let messages = engine.unfinished();
         if messages > 0 {
-            warn!(code = "RTE019", route = %engine.id(), shard = self.shard.index, messages,
+            warn!(code = "RTE019", route = %route.name(), shard = self.shard.index, messages,
                 "stopping before shard 0 has confirmed all forwarded messages");
         }
         engine.close();
@@ -110,6 +89,12 @@ impl ForwardContext {
 }
 
 impl RouteShared {
+    /// Returns the current name of a forwarded route, whose engine keeps the first one.
+    fn name(&self) -> RouteId {
+        let route = self.forwarded.lock().upgrade();
+        route.map_or_else(|| self.engine.id().clone(), |route| route.id().clone())
+    }
+
     /// Forwards the spools that an operator moves to this route. Never returns.
     async fn forward_moves(&self) {
         let mut moves = self.moves.1.lock().await;

@@ -244,7 +244,7 @@ pub(super) fn shard_process(network: Option<Arc<ShardNetwork>>, shard: Option<Sh
         ..Process::default()
     };
     if let Some((network, shard)) = network.zip(shard) {
-        ShardForwarder { network, shard }.install(&process);
+        ShardForwarder::install(&process, network, shard);
     }
     process
 }

@@ -6,6 +6,7 @@
 //! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
 //! | removed | It has `drain_timeout` to deliver its messages, and is then closed. It is forgotten once it has nothing in the store. |
 //! | renamed | The old route drains like a removed one. The route with the new name then takes over its stored messages, and starts. |
+//! | renamed, and forwarded to shard 0 | It keeps its engine, like a rebuilt route. |
 //! | moved between this shard and shard 0 | The old route drains first. Its stored messages are then forwarded to shard 0. |
 
 mod pauses;
@@ -28,6 +29,8 @@ use weida_bridge::{
 };
 use weida_core::Filter;
 
+#[cfg(feature = "cluster")]
+pub(crate) use self::renames::RouteIdentity;
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
 use crate::storage::{Persistence, QueueStore, route_name};
@@ -53,15 +56,18 @@ pub(crate) trait Forwarder: Send + Sync {
     /// Returns the index of this shard.
     fn shard(&self) -> usize;
 
-    /// Starts the task that sends a route's messages to shard 0, or receives them there.
+    /// Starts the task that sends the messages of a forwarding engine to shard 0.
     /// `stop_components` is cancelled when a shutdown stops the listeners.
     fn start(
-        &self,
+        self: Arc<Self>,
         registry: &RouteRegistry,
         route: &RouteHandle,
         stop_components: &CancellationToken,
         tasks: &mut TaskScope,
     );
+
+    /// Pairs the routes of the shards again. Call this after each activation.
+    fn update(self: Arc<Self>, registry: &RouteRegistry, tasks: &mut TaskScope);
 
     /// Makes this configuration of a forwarded route the destination of moved spools.
     fn accept_moves(&self, route: &Arc<RouteHandle>);
@@ -139,6 +145,8 @@ struct KnownRoute {
 pub(crate) struct RouteSet {
     routes: Vec<Arc<RouteHandle>>,
     by_id: HashMap<RouteId, usize>,
+    /// By spool name, and by whether the route is forwarded.
+    by_engine: HashMap<(RouteId, bool), usize>,
     /// Includes the disabled routes. Empty without a store.
     spool_names: HashMap<RouteId, RouteId>,
 }
@@ -158,6 +166,11 @@ impl RouteSet {
 
     pub(crate) fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
         self.routes.get(*self.by_id.get(id)?)
+    }
+
+    /// Returns the name under which this shard stores the messages of a route.
+    pub(crate) fn spool_name(&self, id: &RouteId) -> RouteId {
+        self.spool_names.get(id).unwrap_or(id).clone()
     }
 
     /// Returns the routes of `config` that are new or different.
@@ -208,10 +221,19 @@ impl RouteRegistry {
         self.process.shared::<ForwarderSlot>().get().cloned()
     }
 
+    /// Returns the active routes, followed by the removed ones that have not finished draining.
+    pub(crate) fn running(&self) -> Vec<Arc<RouteHandle>> {
+        let mut routes = self.active().all().to_vec();
+        let removed = self.removed.lock();
+        let removed = removed.iter().filter_map(Weak::upgrade);
+        routes.extend(removed.filter(|route| route.ends().is_active()));
+        routes
+    }
+
     /// Returns the active and draining routes whose messages this shard forwards to shard 0.
     #[cfg(feature = "cluster")]
     pub(crate) fn forwarded(&self) -> Vec<Arc<RouteHandle>> {
-        let mut routes = [self.active().all(), &self.draining()].concat();
+        let mut routes = self.running();
         routes.retain(|route| route.config().is_forwarded);
         routes
     }
@@ -269,15 +291,18 @@ impl RouteRegistry {
             spool_names: self.spool_names(config),
             ..RouteSet::default()
         };
+        let mut forwarding_names = self.forwarding_names(config);
         for route in &config.routes {
             let id = &route.route.id;
             let unchanged = active.get(id).filter(|_| !rebuilt_routes.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
-            let spool_name = table.spool_names.get(id).unwrap_or(id).clone();
+            let spool_name = forwarding_names.remove(id);
+            let spool_name = spool_name.unwrap_or_else(|| table.spool_name(id));
             let new_handle = || self.new_handle(route, spool_name);
-            table
-                .routes
-                .push(unchanged.cloned().unwrap_or_else(new_handle));
+            let handle = unchanged.cloned().unwrap_or_else(new_handle);
+            let engine = (handle.spool_name().clone(), route.is_forwarded);
+            table.by_engine.insert(engine, table.routes.len());
+            table.routes.push(handle);
         }
         Arc::new(table)
     }
@@ -331,9 +356,8 @@ impl RouteRegistry {
         let before = self.active.swap(Arc::clone(&table));
         // A route that moves to or from shard 0, or gets another spool, counts as removed and added.
         let counterpart = |routes: &RouteSet, route: &RouteHandle| {
-            let other = routes.get(route.id()).cloned();
-            let other = other.filter(|other| other.spool_name() == route.spool_name());
-            other.filter(|other| other.config().is_forwarded == route.config().is_forwarded)
+            let engine = (route.spool_name().clone(), route.config().is_forwarded);
+            routes.routes.get(*routes.by_engine.get(&engine)?).cloned()
         };
         let is_removed = |old: &&Arc<RouteHandle>| counterpart(&table, old).is_none();
         for route in table.all() {
@@ -364,8 +388,8 @@ impl RouteRegistry {
             // A route that changes between requests and one-way messages gets a new engine, so its
             // old engine drains like a removed route.
             let next = counterpart(&table, old);
-            let has_same_spool = |new: &Arc<RouteHandle>| new.spool_name() == old.spool_name();
-            let has_moved = next.is_none() && table.get(old.id()).is_some_and(has_same_spool);
+            let has_moved = (table.get(old.id()))
+                .is_some_and(|new| new.config().is_forwarded != old.config().is_forwarded);
             if next
                 .as_ref()
                 .is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared()))
@@ -403,6 +427,9 @@ impl RouteRegistry {
                 drained,
             });
         }
+        if let Some(forwarder) = forwarder {
+            forwarder.update(self, tasks);
+        }
         DrainingRoutes(draining)
     }
 
@@ -419,11 +446,10 @@ impl RouteRegistry {
         if known.is_none_or(|known| std::mem::replace(&mut known.is_started, true)) {
             return;
         }
-        if let Some(forwarder) = self.forwarder() {
-            forwarder.start(self, route, stop_components, tasks);
-        }
         if !config.is_forwarded {
             tasks.spawn(shared.run(self.close.clone(), tasks.token().clone()));
+        } else if let Some(forwarder) = self.forwarder() {
+            forwarder.start(self, route, stop_components, tasks);
         }
     }
 

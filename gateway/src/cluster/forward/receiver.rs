@@ -17,49 +17,45 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::cluster::{Channel, LatestChannels, PRIMARY_SHARD};
+use weida_bridge::cluster::{Channel, LatestChannels, PRIMARY_SHARD, ShardNetwork};
 use weida_bridge::engine::RouteEnds;
-use weida_bridge::{Ack, AckAction, AckTag, DeliveryId, Outcome, SourceHandle};
+use weida_bridge::{Ack, AckAction, AckTag, DeliveryId, DropCause, Outcome, SourceHandle};
 
+use super::directory::service_name;
 use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, SenderKey, VERSION, Writer};
-use super::{ForwardContext, RouteShared};
 
-/// Offers the route's service whenever the route runs, until the shutdown begins.
-pub(super) async fn run(cx: &ForwardContext, route: &RouteShared, service: &str) {
-    let latest = LatestChannels::new(cx.network.shards(), VERSION);
-    let started = || {
-        cx.stop_sources
-            .run_until_cancelled(route.wait_until_running())
-    };
-    while started().await == Some(true) {
-        let Some(ends) = route.ends.load_full() else {
-            return;
-        };
-        let mut channels = cx.network.listen(PRIMARY_SHARD, service);
-        let closing = cx.stop_sources.child_token();
-        let mut sessions = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                Some(channel) = channels.recv() => {
-                    sessions.push(serve(channel, &ends, &latest, &closing));
-                }
-                Some(result) = sessions.next() => if let Some(Err(error)) = result {
-                    debug!(service, %error, "channel from another shard ended");
-                },
-                () = route.wait_until_stopped() => break,
-                () = closing.cancelled() => break,
+/// Serves an offer until it has `ended`, or until the shutdown begins with `closing`.
+pub(super) async fn run(
+    network: Arc<ShardNetwork>,
+    offer: u64,
+    ends: RouteEnds,
+    ended: CancellationToken,
+    closing: CancellationToken,
+) {
+    let latest = LatestChannels::new(network.shards(), VERSION);
+    let mut channels = network.listen(PRIMARY_SHARD, &service_name(offer));
+    let mut sessions = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some(channel) = channels.recv() => {
+                sessions.push(serve(channel, &ends, &latest, &ended, &closing));
             }
+            Some(result) = sessions.next() => if let Some(Err(error)) = result {
+                debug!(route = %ends.engine().id(), %error, "channel from another shard ended");
+            },
+            () = ended.cancelled() => break,
+            () = closing.cancelled() => break,
         }
-        drop(channels);
-        closing.cancel();
-        while sessions.next().await.is_some() {}
     }
+    drop(channels);
+    while sessions.next().await.is_some() {}
 }
 
 async fn serve(
     channel: Channel,
     ends: &RouteEnds,
     latest: &LatestChannels<()>,
+    ended: &CancellationToken,
     closing: &CancellationToken,
 ) -> Option<io::Result<()>> {
     // The messages of the shard's previous channel leave the route first, or they could follow
@@ -68,7 +64,7 @@ async fn serve(
         .run_until_cancelled(latest.accept(channel))
         .await??;
     let (reader, writer) = wire::framed(accepted.channel);
-    let exchange = exchange(reader, writer, Senders::new(ends.clone()), closing);
+    let exchange = exchange(reader, writer, Senders::new(ends.clone()), ended, closing);
     tokio::select! {
         biased;
         () = accepted.replaced.cancelled() => None,
@@ -80,14 +76,17 @@ async fn exchange(
     reader: Reader,
     mut writer: Writer,
     mut senders: Senders,
+    ended: &CancellationToken,
     closing: &CancellationToken,
 ) -> io::Result<()> {
     let (mut batches, mut closing) = (reader.ready_chunks(BATCH_FRAMES), pin!(closing.cancelled()));
-    let mut acks = Vec::new();
-    while !(senders.is_closing && senders.pending.is_empty()) {
+    let (mut acks, mut ended) = (Vec::new(), pin!(ended.cancelled()));
+    while senders.is_reading || !senders.pending.is_empty() {
         tokio::select! {
             biased;
             () = &mut closing, if !senders.is_closing => senders.close(),
+            // The route keeps its messages. It could not return a will that follows a recalled one.
+            () = &mut ended, if senders.is_reading => senders.is_reading = false,
             () = poll_fn(|cx| senders.poll(cx, &mut acks)) => {
                 for ack in acks.drain(..) {
                     if let Some(response) = senders.response(ack) {
@@ -96,7 +95,7 @@ async fn exchange(
                 }
                 SinkExt::<Bytes>::flush(&mut writer).await?;
             }
-            frames = batches.next(), if !senders.is_closing => {
+            frames = batches.next(), if senders.is_reading => {
                 let now = Instant::now();
                 for frame in frames.ok_or(io::ErrorKind::UnexpectedEof)? {
                     senders.handle(wire::decode(&frame?)?, now)?;
@@ -115,6 +114,7 @@ struct Senders {
     woken: Arc<WokenSenders>,
     pending: HashMap<AckTag, DeliveryId>,
     next_tag: AckTag,
+    is_reading: bool,
     is_closing: bool,
 }
 
@@ -142,6 +142,7 @@ impl Senders {
             woken: Arc::default(),
             pending: HashMap::new(),
             next_tag: 0,
+            is_reading: true,
             is_closing: false,
         }
     }
@@ -191,6 +192,7 @@ impl Senders {
                 messages,
                 bytes,
             } => self.ends.engine().discard_many(messages, bytes, &outcome),
+            Request::Close => self.is_reading = false,
         }
         Ok(())
     }
@@ -215,10 +217,13 @@ impl Senders {
         }
     }
 
-    /// Returns `None` for a message that the other shard must send to the route's next owner.
+    /// Returns `None` for a message that the other shard must send again, to the route's next owner
+    /// or to the route with the new name.
     fn response(&mut self, mut ack: Ack) -> Option<Response> {
         let id = self.pending.remove(&ack.tag)?;
-        if ack.action == AckAction::Requeue && (self.is_closing || self.ends.engine().is_closed()) {
+        let is_unsent = ack.action == AckAction::Requeue
+            || ack.outcome == Outcome::Dropped(DropCause::Shutdown);
+        if is_unsent && (self.is_closing || self.ends.engine().is_closed()) {
             self.close();
             return None;
         }
@@ -230,6 +235,7 @@ impl Senders {
 
     /// Takes back the messages that the route has not started on.
     fn close(&mut self) {
+        self.is_reading = false;
         if std::mem::replace(&mut self.is_closing, true) {
             return;
         }

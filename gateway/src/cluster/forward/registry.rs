@@ -1,29 +1,31 @@
 //! Starts the forwarding tasks of the routes of one shard.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::TaskScope;
 use weida_bridge::adapter::{DrainPhases, Process};
-use weida_bridge::cluster::{Shard, ShardNetwork};
+use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 
-use super::{ForwardContext, service_name};
+use super::{STOP_GRACE, ShardForwarder, receiver};
 use crate::config::Config;
 use crate::route::RouteHandle;
 use crate::route::registry::{EngineKey, Forwarder, ForwarderSlot, RouteRegistry};
 
-/// The [`Forwarder`] of one of several shards.
-pub(crate) struct ShardForwarder {
-    pub(crate) network: Arc<ShardNetwork>,
-    pub(crate) shard: Shard,
-}
-
 impl ShardForwarder {
-    /// Makes the topology of `process` use this forwarder.
-    pub(crate) fn install(self, process: &Process) {
-        let slot = process.shared::<ForwarderSlot>();
-        slot.get_or_init(|| Arc::new(self));
+    /// Makes the topology of `process` use a forwarder.
+    pub(crate) fn install(process: &Process, network: Arc<ShardNetwork>, shard: Shard) {
+        let forwarder = Arc::new(Self {
+            network,
+            shard,
+            directory: watch::Sender::default(),
+            start_listing: Once::new(),
+        });
+        process.shared::<ForwarderSlot>().get_or_init(|| forwarder);
     }
 }
 
@@ -33,25 +35,49 @@ impl Forwarder for ShardForwarder {
     }
 
     fn start(
-        &self,
+        self: Arc<Self>,
         registry: &RouteRegistry,
         route: &RouteHandle,
         stop_components: &CancellationToken,
         tasks: &mut TaskScope,
     ) {
-        let cx = ForwardContext {
-            network: Arc::clone(&self.network),
-            shard: self.shard,
-            stop_sources: registry.process().shared::<DrainPhases>().sources_token(),
-            stop_components: stop_components.clone(),
-            close_routes: registry.close.clone(),
+        let (shared, name) = (Arc::clone(route.shared()), route.spool_name().clone());
+        tasks.spawn(self.send(
+            shared,
+            name,
+            stop_components.clone(),
+            registry.close.clone(),
+        ));
+    }
+
+    fn update(self: Arc<Self>, registry: &RouteRegistry, tasks: &mut TaskScope) {
+        let stop_sources = registry.process().shared::<DrainPhases>().sources_token();
+        let receive = |offer, route: &RouteHandle, ended| {
+            let (network, ends) = (Arc::clone(&self.network), route.ends().clone());
+            let receive = receiver::run(network, offer, ends, ended, stop_sources.clone());
+            let close_routes = registry.close.clone();
+            tasks.spawn(async move {
+                tokio::select! {
+                    () = receive => {}
+                    () = close_routes.cancelled().then(|()| sleep(STOP_GRACE)) => {}
+                }
+            });
         };
-        let (config, shared) = (route.config(), Arc::clone(route.shared()));
-        if config.is_forwarded {
-            tasks.spawn(cx.send(shared, service_name(config)));
-        } else if cx.is_primary() {
-            tasks.spawn(cx.receive(shared, service_name(config)));
-        }
+        let is_primary = self.shard.index == PRIMARY_SHARD;
+        self.directory.send_modify(|directory| match is_primary {
+            true => directory.offer(registry.active().all(), receive),
+            false => directory.set_routes(registry.running()),
+        });
+        self.start_listing.call_once(|| {
+            let (stop, lists) = match is_primary {
+                true => (stop_sources, Arc::clone(&self).send_lists().boxed()),
+                false => (
+                    registry.close.clone(),
+                    Arc::clone(&self).receive_lists().boxed(),
+                ),
+            };
+            tasks.spawn(stop.run_until_cancelled_owned(lists).map(|_| ()));
+        });
     }
 
     fn accept_moves(&self, route: &Arc<RouteHandle>) {
@@ -67,7 +93,8 @@ impl Forwarder for ShardForwarder {
         if !route.config().is_forwarded || route.config().route.is_request {
             return;
         }
-        let local = registry.shared(EngineKey::with_spool(route.spool_name().clone()));
+        let spool_name = registry.active().spool_name(route.id());
+        let local = registry.shared(EngineKey::with_spool(spool_name));
         if local.is_stopped() && local.stored_messages() == 0 {
             return;
         }

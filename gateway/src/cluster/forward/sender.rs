@@ -3,19 +3,22 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
-use weida_bridge::cluster::PRIMARY_SHARD;
+use weida_bridge::RouteId;
+use weida_bridge::cluster::{Channel, PRIMARY_SHARD};
 use weida_bridge::engine::ForwardHandle;
 
-use super::ForwardContext;
+use super::directory::service_name;
 use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, VERSION, Writer};
+use super::{RouteShared, ShardForwarder};
 
 /// The pause after a channel has ended.
-const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long messages wait for a channel before that is logged.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 /// How long publishers wait for a channel before they are refused. A takeover of shard 0 after the
@@ -25,18 +28,22 @@ const REFUSE_AFTER: Duration = Duration::from_secs(30);
 const REFUSE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Forwards messages. It connects only when there are any.
-pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
+pub(super) async fn run(
+    cx: &ShardForwarder,
+    route: &RouteShared,
+    name: &RouteId,
+    handle: &ForwardHandle,
+) -> Infallible {
     loop {
         handle.ready().await;
-        let channel = (cx.network).connect_from(cx.shard, PRIMARY_SHARD, service, VERSION);
-        let (reader, writer) = tokio::select! {
-            channel = channel => wire::framed(channel),
-            never = report_outage(cx, handle, service) => match never {},
+        let (offer, (reader, writer)) = tokio::select! {
+            (offer, channel) = connect(cx, name) => (offer, wire::framed(channel)),
+            never = report_outage(cx, route, handle) => match never {},
         };
         handle.connected();
         let send = async {
             // After a failed write, the last results can still be read.
-            let _: io::Result<Infallible> = send(handle, writer).await;
+            let _: io::Result<()> = send(handle, writer, cx.next_target(name, Some(offer))).await;
             pending().await
         };
         let result = tokio::select! {
@@ -44,19 +51,39 @@ pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &s
             result = send => result,
         };
         if let Err(error) = &result {
-            debug!(service, %error, "channel to shard 0 ended");
+            debug!(route = %route.name(), %error, "channel to shard 0 ended");
         }
         handle.disconnected(result.is_err());
         sleep(RECONNECT_DELAY).await;
     }
 }
 
+/// Opens a channel to the offer that the engine `name` is paired with.
+async fn connect(cx: &ShardForwarder, name: &RouteId) -> (u64, Channel) {
+    loop {
+        let Some(offer) = cx.next_target(name, None).await else {
+            continue;
+        };
+        let service = service_name(offer);
+        tokio::select! {
+            channel = cx.network.connect_from(cx.shard, PRIMARY_SHARD, &service, VERSION) => {
+                return (offer, channel);
+            }
+            _ = cx.next_target(name, Some(offer)) => {}
+        }
+    }
+}
+
 /// Logs that there is no channel, and later answers the publishers.
-async fn report_outage(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
+async fn report_outage(
+    cx: &ShardForwarder,
+    route: &RouteShared,
+    handle: &ForwardHandle,
+) -> Infallible {
     sleep(WARN_AFTER).await;
     warn!(
         code = "RTE018",
-        service,
+        route = %route.name(),
         shard = cx.shard.index,
         "messages are waiting for a route on shard 0"
     );
@@ -67,16 +94,22 @@ async fn report_outage(cx: &ForwardContext, handle: &ForwardHandle, service: &st
     }
 }
 
-async fn send(handle: &ForwardHandle, mut writer: Writer) -> io::Result<Infallible> {
-    let mut batch = Vec::new();
+/// Sends messages until the engine is `unpaired` from the channel's offer.
+async fn send(handle: &ForwardHandle, mut writer: Writer, unpaired: impl Future) -> io::Result<()> {
+    let (mut batch, mut unpaired) = (Vec::new(), pin!(unpaired));
     loop {
-        handle.recv_many(&mut batch, BATCH_FRAMES).await;
+        tokio::select! {
+            biased;
+            _ = &mut unpaired => break,
+            () = handle.recv_many(&mut batch, BATCH_FRAMES) => {}
+        }
         for item in batch.drain(..) {
             let frame = wire::encode(&Request::new(&item, Instant::now()))?;
             writer.feed(frame).await?;
         }
         futures_util::SinkExt::<bytes::Bytes>::flush(&mut writer).await?;
     }
+    writer.send(wire::encode(&Request::Close)?).await
 }
 
 /// Returns `Ok` if the receiver has closed the channel in an orderly way.

@@ -1,6 +1,7 @@
 //! Tests of forwarding, with topologies that are connected inside the process.
 
 mod harness;
+mod renames;
 mod simulation;
 
 use std::sync::Arc;

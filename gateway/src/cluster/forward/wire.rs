@@ -21,7 +21,7 @@ use weida_bridge::{AckAction, DeliveryId, DropCause, Envelope, Outcome, Reason};
 
 use crate::storage::MessageRow;
 
-pub(super) const VERSION: u64 = 2;
+pub(super) const VERSION: u64 = 3;
 /// The most frames that are handled at once.
 pub(super) const BATCH_FRAMES: usize = 256;
 /// The largest `max_message_bytes`, and space for the rest of a message.
@@ -74,13 +74,15 @@ pub(super) enum Request<'a> {
         messages: u64,
         bytes: u64,
     },
+    /// The last request. The receiver returns the remaining results, and then closes the channel.
+    Close,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Response {
     /// The route's result for one message.
     Ack(DeliveryId, AckAction, Outcome),
-    /// The route is closing. Every message without a result can safely be sent again.
+    /// The last response. Every message without a result can safely be sent again.
     Closing,
 }
 

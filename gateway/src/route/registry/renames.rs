@@ -1,8 +1,10 @@
-//! Hands the spool and dead letters of a renamed route to the route with the new name.
+//! Hands the spool and dead letters of a renamed route to the route with the new name, and
+//! recognizes the routes that a shard forwards after a rename.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use weida_bridge::store::key_hash;
 use weida_bridge::{RouteId, StoreError, TaskScope};
 
@@ -10,7 +12,71 @@ use super::{EngineKey, RouteRegistry, RouteSet};
 use crate::config::{Config, RouteConfig};
 use crate::storage::{RouteDigest, route_name};
 
+/// Hashes by which a route is recognized in another configuration, from the best match to the
+/// worst: its ends and name, all keys except the name, its ends, and its name.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct RouteIdentity([[u8; 16]; 4]);
+
+impl RouteIdentity {
+    pub(crate) fn of(config: &RouteConfig) -> Self {
+        let (name, keys) = (config.route.id.as_str(), definition(config).to_string());
+        let (kind, ends) = ([u8::from(config.route.is_request)], hash_ends(config));
+        let ranks = [
+            (&ends, name),
+            (&ends, &*keys),
+            (&ends, ""),
+            (&[0; 16], name),
+        ];
+        Self(ranks.map(|(ends, rest)| key_hash(&[&kind, ends, rest.as_bytes()])))
+    }
+
+    /// Gives each of `routes` the value of its counterpart in `others`, one to one. Among equally
+    /// good matches, the first one wins.
+    pub(crate) fn pair<T>(routes: &[Self], mut others: Vec<(Self, T)>) -> Vec<Option<T>> {
+        let mut pairs = Vec::from_iter(routes.iter().map(|_| None));
+        for rank in 0..4 {
+            for (route, pair) in routes.iter().zip(&mut pairs) {
+                let is_match = |(other, _): &(Self, T)| other.0[rank] == route.0[rank];
+                if pair.is_none() {
+                    let position = others.iter().position(is_match);
+                    *pair = position.map(|position| others.remove(position).1);
+                }
+            }
+        }
+        pairs
+    }
+}
+
 impl RouteRegistry {
+    /// Returns the name of the engine of each forwarded route of `config`. A renamed route keeps its
+    /// engine, and so its messages and their order.
+    pub(super) fn forwarding_names(&self, config: &Config) -> HashMap<RouteId, RouteId> {
+        let mut names = HashMap::new();
+        if !config.routes.iter().any(|route| route.is_forwarded) {
+            return names;
+        }
+        let running = self.running();
+        let engines = running.iter().map(|route| {
+            let name = route.config().is_forwarded.then_some(route.spool_name());
+            (RouteIdentity::of(route.config()), name)
+        });
+        let engines = Vec::from_iter(engines);
+        let taken = HashSet::<_>::from_iter(engines.iter().filter_map(|(_, name)| *name));
+        let routes = Vec::from_iter(config.routes.iter().map(RouteIdentity::of));
+        let pairs = config
+            .routes
+            .iter()
+            .zip(RouteIdentity::pair(&routes, engines));
+        for (route, kept) in pairs.filter(|(route, _)| route.is_forwarded) {
+            let id = &route.route.id;
+            let mut unused = (0..=taken.len()).map(|n| RouteId::new(&format!("{id}~{n}")));
+            let unused = || unused.find(|name| !taken.contains(name));
+            let name = kept.flatten().cloned().or_else(unused);
+            names.extend(name.map(|name| (id.clone(), name)));
+        }
+        names
+    }
+
     /// Returns the name under which each route of `config` stores its messages.
     pub(super) fn spool_names(&self, config: &Config) -> HashMap<RouteId, RouteId> {
         let Some(persistence) = &self.persistence else {

@@ -22,6 +22,7 @@ use crate::cluster::shards::shard_process;
 use crate::config::{Config, ConfigInput, load_text};
 use crate::monitor::GatewayState;
 use crate::route::RouteHandle;
+use crate::route::registry::RouteRegistry;
 use crate::route::tests::TestBroker;
 use crate::storage::Persistence;
 use crate::storage::tests::FaultyStore;
@@ -32,24 +33,36 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a configuration with the route `r`, which has `keys`.
 pub(super) fn config(keys: &str, is_forwarded: bool) -> Config {
-    let text = format!(
-        r#"
+    routes(&[("r", "*")], keys, is_forwarded)
+}
+
+/// Returns a configuration with a route for each name and topic. All of them have `keys`.
+pub(super) fn routes(routes: &[(&str, &str)], keys: &str, is_forwarded: bool) -> Config {
+    let mut text = r#"
         gateway.data_dir = "data"
-        broker = [{{ name = "a", url = "test://a" }}, {{ name = "b", url = "test://b" }}]
-        [[route]]
-        name = "r"
-        from = {{ broker = "a", topic = "*" }}
-        to.broker = "b"
-        {keys}
+        broker = [{ name = "a", url = "test://a" }, { name = "b", url = "test://b" }]
         "#
-    );
+    .to_owned();
+    for (name, topic) in routes {
+        text += &format!(
+            r#"
+            [[route]]
+            name = "{name}"
+            from = {{ broker = "a", topic = "{topic}" }}
+            to.broker = "b"
+            {keys}
+            "#
+        );
+    }
     let input = ConfigInput {
         adapters: vec![AnyAdapter::new::<TestBroker>()],
         ..ConfigInput::default()
     };
     let mut config = load_text(&input, text).unwrap().0;
     config.components.clear();
-    config.routes[0].is_forwarded = is_forwarded;
+    for route in &mut config.routes {
+        route.is_forwarded = is_forwarded;
+    }
     config
 }
 
@@ -145,8 +158,16 @@ impl TestShard {
         shutdown.run(SECOND * 20, &abort).await
     }
 
+    pub(super) fn registry(&self) -> &RouteRegistry {
+        &self.topology.routes
+    }
+
     pub(super) fn route(&self) -> Arc<RouteHandle> {
-        Arc::clone(&self.topology.routes.active().all()[0])
+        self.route_at(0)
+    }
+
+    pub(super) fn route_at(&self, index: usize) -> Arc<RouteHandle> {
+        Arc::clone(&self.topology.routes.active().all()[index])
     }
 
     pub(super) fn source(&self) -> SourceHandle {
@@ -155,7 +176,11 @@ impl TestShard {
 
     /// Connects the destination.
     pub(super) fn sink(&self) -> SinkHandle {
-        let sink = self.route().ends().sink().unwrap();
+        self.sink_at(0)
+    }
+
+    pub(super) fn sink_at(&self, index: usize) -> SinkHandle {
+        let sink = self.route_at(index).ends().sink().unwrap();
         sink.set_state(ConnectionState::Connected);
         sink
     }
