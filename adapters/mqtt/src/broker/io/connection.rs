@@ -116,7 +116,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// SUBACKs that wait for other shards of a cluster, in sending order.
     #[cfg(feature = "cluster")]
     unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
-    /// The cluster's clock for retained messages when the client last sent something.
+    /// The cluster's clock for retained messages when the client was last known to be connected.
     #[cfg(feature = "cluster")]
     received_at: u64,
     /// A re-authentication in progress.
@@ -188,9 +188,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         mut self,
         will: Option<Publish>,
     ) -> ReleasedConnection<I::PublishHandler> {
-        // A shard that moves cannot wait to learn whether the client's front end has failed.
+        // The client's front end may have failed unnoticed. A paused connection does not read the
+        // error, and a shard that moves cannot wait for it.
         #[cfg(feature = "cluster")]
-        if (self.server.router.remote()).is_some_and(|remote| remote.peers().is_stopping()) {
+        if (self.server.router.remote())
+            .is_some_and(|remote| self.is_paused() || remote.peers().is_stopping())
+        {
             self.client_handle
                 .silent_at
                 .get_or_init(|| self.received_at);
@@ -312,6 +315,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Decodes buffered packets, reading once first if there are none. Returns whether it made
     /// progress.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        #[cfg(feature = "cluster")]
+        let was_drained = self.is_input_drained;
         self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
@@ -346,8 +351,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
                 Poll::Ready(_) => return Err(CloseReason::LOST),
             }
+            // Input that has waited may be older than the loss of the client's front end.
             #[cfg(feature = "cluster")]
-            {
+            if was_drained {
                 self.received_at = self.server.router.clock();
             }
         }

@@ -134,7 +134,7 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             has_buffered_input: false,
             write_failed: false,
             final_input: None,
-            is_input_drained: false,
+            is_input_drained: true,
             withheld_since: None,
             stalled_since: None,
             should_yield: false,
