@@ -121,6 +121,23 @@ async fn messages_for_a_paused_route_wait_through_its_rename() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rename_during_an_outage_of_the_destination_loses_nothing() {
+    for first in [0, 1] {
+        let mut cluster = Shards::start(&[("old", "x")], SMALL, false).await;
+        let mut source = cluster.shards[1].source();
+        for (index, numbers) in [(first, 0..9), (1 - first, 9..18)] {
+            publish(&mut source, numbers).await;
+            cluster.reload(index, &[("new", "x")]).await;
+            sleep(SECOND * 120).await;
+        }
+        // As on a single gateway, the old route spools its wills, and returns the other messages.
+        let mut delivered = deliver(&mut cluster.shards[0].sink()).await;
+        delivered.sort_unstable();
+        assert_eq!(delivered, Vec::from_iter(0..18));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn routes_that_swap_names_keep_their_messages() {
     for (first, has_requests) in [(0, false), (1, false), (0, true), (1, true)] {
         let names = [("a", "x"), ("b", "y")];

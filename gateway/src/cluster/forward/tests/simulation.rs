@@ -1,4 +1,4 @@
-//! Runs seeded sequences of traffic, broken channels, reloads, handovers and crashes.
+//! Runs seeded sequences of traffic, broken channels, reloads, renames, handovers and crashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use weida_bridge::cluster::Shard;
 use weida_bridge::{AckAction, Outcome, SinkHandle, SourceHandle};
 
-use super::harness::{Link, TestShard, config, message, number};
+use super::harness::{Link, TestShard, message, number, routes};
 use crate::config::Config;
 use crate::storage::tests::FaultyStore;
 
@@ -50,7 +50,13 @@ impl Client {
     }
 }
 
-fn deliver(sink: &mut SinkHandle, clients: &mut [Client], max: usize) {
+fn deliver(sinks: &mut [SinkHandle], clients: &mut [Client], max: usize) {
+    for sink in sinks {
+        deliver_from(sink, clients, max);
+    }
+}
+
+fn deliver_from(sink: &mut SinkHandle, clients: &mut [Client], max: usize) {
     let mut batch = Vec::new();
     sink.recv_many(&mut batch, max).now_or_never();
     for delivery in batch {
@@ -66,14 +72,14 @@ fn deliver(sink: &mut SinkHandle, clients: &mut [Client], max: usize) {
     }
 }
 
-async fn simulate(seed: u64, configs: &[[Config; 2]; 2]) {
+async fn simulate(seed: u64, configs: &[[Config; 3]; 2]) {
     let (mut rng, link) = (StdRng::seed_from_u64(seed), Link::new());
     let start = async |index: usize, epoch| {
         let config = configs[index][0].clone();
         TestShard::start_with(&link, Shard { index, epoch }, config, &FaultyStore::new()).await
     };
     let (mut primary, mut other) = (start(0, 0).await, start(1, 0).await);
-    let (mut sink, mut versions) = (primary.sink(), [0, 0]);
+    let (mut sinks, mut versions) = (vec![primary.sink()], [0, 0]);
     let mut clients = ["a", "b", "c"].map(|id| Client {
         id: id.into(),
         source: other.source(),
@@ -93,7 +99,7 @@ async fn simulate(seed: u64, configs: &[[Config; 2]; 2]) {
                 }
                 sleep(Duration::from_millis(rng.random_range(0..2000))).await;
                 primary = start(0, step).await;
-                (sink, versions[0]) = (primary.sink(), 0);
+                (sinks, versions[0]) = (vec![primary.sink()], 0);
             }
             4 => {
                 match rng.random() {
@@ -106,19 +112,19 @@ async fn simulate(seed: u64, configs: &[[Config; 2]; 2]) {
                     .for_each(|client| client.reconnect(&other));
             }
             5 => {
-                versions[0] ^= 1;
+                versions[0] = (versions[0] + 1) % 3;
                 primary.reload(configs[0][versions[0]].clone()).await;
-                sink = primary.sink();
+                sinks.push(primary.sink());
             }
             6 => {
-                versions[1] ^= 1;
+                versions[1] = (versions[1] + 1) % 3;
                 other.reload(configs[1][versions[1]].clone()).await;
             }
             7 | 8 => {
                 primary.route().engine().set_paused(rng.random_bool(0.3));
             }
             9..=18 => (0..rng.random_range(1..6)).for_each(|_| client.publish()),
-            19..=28 => deliver(&mut sink, &mut clients, rng.random_range(1..20)),
+            19..=28 => deliver(&mut sinks, &mut clients, rng.random_range(1..20)),
             29..=34 => tokio::task::yield_now().await,
             _ => sleep(Duration::from_millis(rng.random_range(1..200))).await,
         }
@@ -126,7 +132,7 @@ async fn simulate(seed: u64, configs: &[[Config; 2]; 2]) {
     }
     primary.route().engine().set_paused(false);
     for _ in 0..500 {
-        deliver(&mut sink, &mut clients, 64);
+        deliver(&mut sinks, &mut clients, 64);
         sleep(Duration::from_millis(20)).await;
         clients.iter_mut().for_each(Client::poll);
     }
@@ -140,7 +146,8 @@ async fn simulate(seed: u64, configs: &[[Config; 2]; 2]) {
 async fn nothing_acknowledged_is_lost_and_order_holds_under_faults() {
     let configs = [false, true].map(|is_forwarded| {
         let keys = |size| format!("buffer.messages = {size}\nmax_in_flight = 4");
-        [4, 16].map(|size| config(&keys(size), is_forwarded))
+        [("r", 4), ("r", 16), ("s", 16)]
+            .map(|(name, size)| routes(&[(name, "*")], &keys(size), is_forwarded))
     });
     for seed in 0..20 {
         Box::pin(simulate(seed, &configs)).await;
