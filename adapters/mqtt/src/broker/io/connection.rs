@@ -188,15 +188,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         mut self,
         will: Option<Publish>,
     ) -> ReleasedConnection<I::PublishHandler> {
-        // The client's front end may have failed unnoticed. A paused connection does not read the
+        // The client's front end may have failed unnoticed. A paused connection may not read the
         // error, and a shard that moves cannot wait for it.
         #[cfg(feature = "cluster")]
         if (self.server.router.remote())
             .is_some_and(|remote| self.is_paused() || remote.peers().is_stopping())
         {
-            self.client_handle
-                .silent_at
-                .get_or_init(|| self.received_at);
+            let silent_at = &self.client_handle.silent_at;
+            silent_at.get_or_init(|| self.received_at);
         }
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
@@ -315,10 +314,19 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Decodes buffered packets, reading once first if there are none. Returns whether it made
     /// progress.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
-        #[cfg(feature = "cluster")]
-        let was_drained = self.is_input_drained;
-        self.is_input_drained = false;
+        let _was_drained = std::mem::take(&mut self.is_input_drained);
         if self.is_paused() {
+            // A withheld acknowledgement causes a long pause. A shard reads ahead meanwhile, so
+            // that it notices the loss of the front end.
+            #[cfg(feature = "cluster")]
+            while self.withheld_since.is_some()
+                && self.server.router.is_sharded()
+                && self.read.bytes.len() < super::read::MAX_READ_BYTES
+                && let Poll::Ready(read) = self.read.poll_fill(&mut self.stream, cx)
+                && read.map_err(|_| CloseReason::LOST)? > 0
+            {
+                self.has_buffered_input = true;
+            }
             return Ok(false);
         }
         if !self.has_buffered_input {
@@ -343,9 +351,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 // error, the client may long have reconnected through another gateway.
                 #[cfg(feature = "cluster")]
                 Poll::Ready(Err(_)) => {
-                    self.client_handle
-                        .silent_at
-                        .get_or_init(|| self.received_at);
+                    let silent_at = &self.client_handle.silent_at;
+                    silent_at.get_or_init(|| self.received_at);
                     return Err(CloseReason::LOST);
                 }
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
@@ -353,7 +360,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             // Input that has waited may be older than the loss of the client's front end.
             #[cfg(feature = "cluster")]
-            if was_drained {
+            if _was_drained {
                 self.received_at = self.server.router.clock();
             }
         }

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 const MIN_READ_BYTES: usize = 2 << 10;
-const MAX_READ_BYTES: usize = 64 << 10;
+pub(super) const MAX_READ_BYTES: usize = 64 << 10;
 /// An allocation that has held more than this is freed once its packets are decoded.
 const MAX_KEPT_BYTES: usize = 256 << 10;
 

@@ -46,8 +46,8 @@ async fn come_online(
 
 /// Devices use shard 0 through gateway 2. The store of `full_shard` fills up, and each device sends
 /// `count` messages, which makes shard 0 stop reading. Gateway 2 is then killed, and some devices
-/// come back before the store recovers.
-async fn assert_wills_keep_their_order(full_shard: usize, count: u16) {
+/// come back. Returns whether the wills have arrived by then.
+async fn assert_wills_keep_their_order(full_shard: usize, count: u16) -> bool {
     let world = World::new(0, None);
     let (mut cluster, mut tasks) = (Cluster::start(&world, true).await, JoinSet::new());
     let mut subscribe = |name, filter: &str| {
@@ -84,6 +84,7 @@ async fn assert_wills_keep_their_order(full_shard: usize, count: u16) {
         new.push(come_online(&world, 1, 1, (topic, retain)).await);
     }
     wait(2).await;
+    let is_prompt = (world.state().received.iter()).any(|(_, _, payload)| payload == "offline");
     world.state().fault = None;
     wait(30).await;
     subscribe("auditor", "s/#");
@@ -95,12 +96,20 @@ async fn assert_wills_keep_their_order(full_shard: usize, count: u16) {
     assert_eq!(live, ["online", "online", "offline", "offline"]);
     let retained = ["s/back", "s/gone"].map(|topic| status("auditor", topic));
     assert_eq!(retained, ["online", "offline"]);
+    is_prompt
 }
 
-/// A publish for the full shard is not acknowledged, so shard 0 closes the connection after 20 s.
+/// A publish for the full shard is not acknowledged. If the wills waited for that to time out, a
+/// new owner of shard 0 would publish them without their order.
+#[tokio::test(start_paused = true)]
+async fn shard_notices_a_lost_gateway_while_an_acknowledgement_is_withheld() {
+    assert!(Box::pin(assert_wills_keep_their_order(1, 1)).await);
+}
+
+/// More input follows than shard 0 reads ahead, so it closes the connection after 20 s.
 #[tokio::test(start_paused = true)]
 async fn will_precedes_later_messages_if_a_paused_connection_times_out() {
-    Box::pin(assert_wills_keep_their_order(1, 1)).await;
+    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000)).await);
 }
 
 /// Too many acknowledgements wait for the store. Afterwards, the shard reads an old PINGREQ.
