@@ -51,8 +51,10 @@ pub(in crate::cli) struct Arguments {
     nats: Option<SocketAddr>,
 }
 
-/// The default log filter: warnings, and why an MQTT client was rejected or disconnected.
-const LOG_FILTER: &str = "warn,weida_mqtt::broker::io=info,weida_mqtt::broker::io::listener=warn";
+/// The default log filter: warnings, and why an MQTT client was rejected or disconnected. The last
+/// directive enables the span that names the client.
+const LOG_FILTER: &str = "warn,weida_mqtt::broker::io=info,weida_mqtt::broker::io::listener=warn,\
+                          weida_mqtt::broker::session::connection_handle=info";
 
 const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
