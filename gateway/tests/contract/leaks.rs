@@ -26,8 +26,11 @@ const TOLERANCE: (usize, usize) = (RENAMES / 2, RENAMES * 512);
 /// At least the capacity of the admin API's buffer of events.
 const EVENTS: usize = 4096;
 
-/// Returns the number and the size of the live allocations, once they have stopped falling.
-async fn live_allocations(gateway: &mut Gateway) -> (usize, usize) {
+/// Returns the number and the size of the live allocations, once `linger` has passed and they have
+/// stopped falling.
+async fn live_allocations(gateway: &mut Gateway, linger: Duration) -> (usize, usize) {
+    // Virtual time would not reach the threads of `lapin` and `weida-zmq`.
+    tokio::time::sleep(linger).await;
     let (mut least, mut unchanged) = ((usize::MAX, usize::MAX), 0);
     while unchanged < 4 {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -46,19 +49,24 @@ async fn live_allocations(gateway: &mut Gateway) -> (usize, usize) {
     least
 }
 
-/// Calls `rename` with increasing numbers, and panics if memory keeps growing.
-async fn assert_no_growth(gateway: &mut Gateway, mut rename: impl AsyncFnMut(&mut Gateway, usize)) {
+/// Calls `rename` with increasing numbers, and panics if memory keeps growing. Timers may hold on
+/// to what a rename has removed for `linger`.
+async fn assert_no_growth(
+    gateway: &mut Gateway,
+    linger: Duration,
+    mut rename: impl AsyncFnMut(&mut Gateway, usize),
+) {
     // The names keep their length.
     let mut numbers = 1000..;
     for number in numbers.by_ref().take(4) {
         rename(gateway, number).await;
     }
-    let mut counts = vec![live_allocations(gateway).await];
+    let mut counts = vec![live_allocations(gateway, linger).await];
     for period in 0..MAX_PERIODS {
         for number in numbers.by_ref().take(RENAMES) {
             rename(gateway, number).await;
         }
-        let (before, after) = (counts[period], live_allocations(gateway).await);
+        let (before, after) = (counts[period], live_allocations(gateway, linger).await);
         if after.0 < before.0 + TOLERANCE.0 && after.1 < before.1 + TOLERANCE.1 {
             return;
         }
@@ -97,7 +105,7 @@ pub(crate) async fn renames_leak_nothing(peer: &dyn Peer) {
         gateway.wait_for("the delivery", is_delivered).await;
         script.forget_received();
     };
-    assert_no_growth(&mut gateway, rename).await;
+    assert_no_growth(&mut gateway, peer.linger(), rename).await;
 }
 
 /// The listeners and sources that [`renames_leak_nothing`] lacks. `ROUTE` changes in each reload,
@@ -171,7 +179,8 @@ async fn renamed_sources_and_rejected_reloads_leak_nothing() {
         gateway.set_config(&config.replace("ROUTE", &number.to_string()));
         assert_applied(&gateway.reload().await);
     };
-    assert_no_growth(&mut gateway, rename).await;
+    // A weida listener suppresses stateless resets for this long after it has started.
+    assert_no_growth(&mut gateway, Duration::from_secs(5), rename).await;
 }
 
 /// The Kafka client keeps a timer for a minute after each failed connection, so this test cannot

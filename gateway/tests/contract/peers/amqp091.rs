@@ -1,8 +1,8 @@
 //! An AMQP 0-9-1 broker.
 
-use std::net::SocketAddr;
-
 use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
@@ -20,6 +20,11 @@ impl Peer for Scripted {
 
     fn url(&self, address: &str, is_tls: bool) -> String {
         format!("{}://{address}", if is_tls { "amqps" } else { "amqp" })
+    }
+
+    fn linger(&self) -> Duration {
+        // The heartbeat task of `lapin` sleeps for half of the default interval.
+        Duration::from_secs(5)
     }
 
     fn route_keys(&self, _: &str) -> String {

@@ -10,6 +10,7 @@ pub(crate) mod weida;
 pub(crate) mod zmq;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -38,6 +39,11 @@ pub(crate) trait Peer: Sync {
     /// Returns whether the adapter ignores `reconnect` after every refused connection.
     fn retries_refusals_slowly(&self) -> bool {
         false
+    }
+
+    /// Returns how long the connection of a removed route or broker still takes memory.
+    fn linger(&self) -> Duration {
+        Duration::ZERO
     }
 }
 

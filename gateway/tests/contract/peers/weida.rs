@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{
@@ -47,6 +48,11 @@ impl Peer for Scripted {
     fn route_keys(&self, url: &str) -> String {
         // The streams to a peer that is not a gateway can overtake each other.
         format!("to = {{ weida = '{url}', pattern = 'push' }}\nordering = 'per-key'")
+    }
+
+    fn linger(&self) -> Duration {
+        // The pool keeps an unused connection for this long.
+        RuntimeConfig::default().limits.idle_timeout
     }
 }
 
