@@ -31,7 +31,7 @@ pub struct LatestChannels<S> {
 #[derive(Debug, Default)]
 struct Latest<S> {
     /// The epoch and the number of the attempt.
-    generation: (u64, u64),
+    attempt: (u64, u64),
     replaced: CancellationToken,
     state: Arc<tokio::sync::Mutex<S>>,
 }
@@ -105,7 +105,7 @@ impl<S: Default> LatestChannels<S> {
             channel.read_u64().await?,
             channel.read_u64().await? as usize,
         );
-        let generation = (channel.read_u64().await?, channel.read_u64().await?);
+        let attempt = (channel.read_u64().await?, channel.read_u64().await?);
         let Some(latest) = self.shards.get(shard).filter(|_| version == self.version) else {
             warn!(version, "another gateway runs an incompatible release");
             return Err(io::ErrorKind::InvalidData.into());
@@ -114,10 +114,10 @@ impl<S: Default> LatestChannels<S> {
         let state = {
             let mut latest = latest.lock();
             // Epochs start again if the shard's log is lost, so only an open channel counts.
-            if generation < latest.generation && latest.state.try_lock().is_err() {
+            if attempt < latest.attempt && latest.state.try_lock().is_err() {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            latest.generation = generation;
+            latest.attempt = attempt;
             std::mem::replace(&mut latest.replaced, replaced.clone()).cancel();
             Arc::clone(&latest.state)
         };
