@@ -397,6 +397,31 @@ async fn qos2_messages_of_a_shard_that_has_lost_its_store_are_delivered() {
 }
 
 #[tokio::test]
+async fn qos2_messages_of_a_shard_that_starts_with_a_new_log_are_delivered() {
+    for was_recovered in [false, true] {
+        let mut cluster = start(2).await;
+        offline_subscriber(&cluster, 1, "t").await;
+        if was_recovered {
+            cluster.next_generation();
+        }
+        for number in 0..4 {
+            // The last owner has lower sequence numbers, and after a recovery a lower generation.
+            cluster.stop_shard(0).await;
+            if number == 3 {
+                cluster.disks[0] = Disk::new();
+                cluster.reset_epochs();
+            }
+            cluster.start_shard(0).await;
+            let mut publisher = cluster.client_on(0, "publisher").await;
+            publisher.publish("t", &[number], QoS::ExactlyOnce).await;
+            assert_eq!(publisher.pubrec().await.1, ReasonCode::Success);
+        }
+        let mut resumed = persistent_client(&cluster, 1).await;
+        assert_eq!(consume(&mut resumed, 4).await, [0, 1, 2, 3]);
+    }
+}
+
+#[tokio::test]
 async fn qos2_message_is_delivered_once_although_its_shard_is_restored_from_a_copy() {
     let mut cluster = start(2).await;
     offline_subscriber(&cluster, 1, "t").await;

@@ -53,6 +53,9 @@ pub(crate) struct LinkRow(
     /// The generation of that message.
     #[serde(default)]
     pub(crate) u64,
+    /// The series of the messages to that shard, and that of the messages from it.
+    #[serde(default)]
+    pub(crate) (u64, u64),
 );
 
 /// A session.

@@ -91,6 +91,11 @@ impl TestCluster {
         self.epoch += 1 << 32;
     }
 
+    /// Starts the epochs again, as a new log does.
+    pub(crate) const fn reset_epochs(&mut self) {
+        self.epoch = 0;
+    }
+
     /// Drains a shard, as for a handover.
     pub(crate) async fn stop_shard(&mut self, index: usize) {
         self.shards[index].take().unwrap().stop().await;

@@ -42,6 +42,8 @@ const MAX_FAILURES: usize = 16_384;
 struct Received {
     /// The [`MeshState::id`] of that shard, and its last sequence number.
     last: (u64, u64),
+    /// The series in its last ping.
+    series: u64,
     /// Commits when all of them are stored.
     commit: JournalToken,
 }
@@ -172,7 +174,12 @@ impl InboundChannel {
             count += 1;
             match frames::decode(item)? {
                 SenderFrame::Publish(frame) => self.on_publish(*frame, &mut wakes),
-                SenderFrame::Ping { id, confirmed } => {
+                SenderFrame::Ping {
+                    id,
+                    series,
+                    confirmed,
+                } => {
+                    self.received.series = series;
                     if self.received.last.0 != id {
                         self.received.last = (id, 0);
                     }
@@ -216,7 +223,7 @@ impl InboundChannel {
         let (key, is_once) = (MessageKey { sequence, topic }, frame.header.is_once);
         let mesh = Arc::clone(&self.mesh);
         let link = mesh.peers.link(self.shard);
-        if is_once && !link.set_received(frame.generation, sequence) {
+        if is_once && !link.set_received(self.received.series, frame.generation, sequence) {
             // The copies may have come from an earlier owner, and may not be stored yet.
             return self.finish(key, ForwardResult::Delivered, link.save_positions());
         }

@@ -61,8 +61,12 @@ async fn send(
         (mesh.peers.link(shard), FrameBuffer::default(), Vec::new());
     loop {
         if let Some(confirmed) = link.take_ping() {
-            let id = mesh.id;
-            frames.push(&SenderFrame::Ping { id, confirmed });
+            let (id, series) = (mesh.id, link.series());
+            frames.push(&SenderFrame::Ping {
+                id,
+                series,
+                confirmed,
+            });
         }
         let commit = link.take(frames::BATCH_BYTES, &mut batch);
         for message in batch.drain(..) {

@@ -15,6 +15,9 @@ pub(super) enum SenderFrame<'a> {
     Ping {
         /// Changes when the sequence numbers start again.
         id: u64,
+        /// Changes when the sender has lost its store. Only numbers of one series are comparable.
+        #[serde(default)]
+        series: u64,
         /// The last filters of the receiver that the sender has read.
         confirmed: ConfirmedFilters,
     },

@@ -110,6 +110,9 @@ pub(crate) struct Link {
 struct State {
     /// By sequence number.
     entries: BTreeMap<u64, Entry>,
+    /// A random number that each owner inherits. It changes if the shard starts with an empty
+    /// store, whose generations and sequence numbers are unrelated to the earlier ones.
+    series: u64,
     /// The [generation](PublishFrame::generation) of new messages.
     generation: u64,
     /// The last sequence number. Within a generation, it also grows from one owner to the next.
@@ -123,6 +126,8 @@ struct State {
     stored: u64,
     /// The generation and the sequence number of the other shard's last exactly-once message.
     received: (u64, u64),
+    /// The series of that message.
+    received_series: u64,
     /// Commits when all rows that this link has written are stored.
     commit: JournalToken,
     bytes: usize,
@@ -163,8 +168,10 @@ impl Link {
             journal: Arc::clone(journal),
             aside_bytes: store_bytes.min(MAX_ASIDE_BYTES) as usize,
             state: Mutex::new(State {
-                // The clock matters only if the store has lost the last number.
-                last: unix_micros(),
+                series: rand::random(),
+                // The clock matters only if the store has lost its last changes unnoticed. In
+                // nanoseconds, it catches up with an `OWNER_GAP` after about 4 s.
+                last: unix_micros() * 1000,
                 is_unreachable: true,
                 ..State::default()
             }),
@@ -233,11 +240,17 @@ impl Link {
         self.state.lock().generation = generation;
     }
 
+    /// Returns the series to which the generations and sequence numbers of the messages belong.
+    pub(crate) fn series(&self) -> u64 {
+        self.state.lock().series
+    }
+
     /// Continues the sequence numbers of the previous owner.
-    pub(crate) fn restore_positions(&self, LinkRow(last, received, generation): LinkRow) {
+    pub(crate) fn restore_positions(&self, LinkRow(last, received, generation, series): LinkRow) {
         self.update(|state| {
             state.last = state.last.max(last + OWNER_GAP);
             state.received = (generation, received);
+            (state.series, state.received_series) = series;
         });
     }
 
@@ -256,10 +269,12 @@ impl Link {
     }
 
     /// Records the arrival of a message that is delivered exactly once. Returns whether it is new.
-    pub(crate) fn set_received(&self, generation: u64, sequence: u64) -> bool {
+    pub(crate) fn set_received(&self, series: u64, generation: u64, sequence: u64) -> bool {
         let mut state = self.state.lock();
-        let is_new = (generation, sequence) > state.received;
-        state.received = state.received.max((generation, sequence));
+        let is_new = series != state.received_series || (generation, sequence) > state.received;
+        if is_new {
+            (state.received_series, state.received) = (series, (generation, sequence));
+        }
         is_new
     }
 
@@ -558,7 +573,8 @@ impl Entry {
 
 impl State {
     const fn positions(&self) -> LinkRow {
-        LinkRow(self.last, self.received.1, self.received.0)
+        let series = (self.series, self.received_series);
+        LinkRow(self.last, self.received.1, self.received.0, series)
     }
 
     fn insert(&mut self, sequence: u64, forward: Forward, done: Option<Completion>) -> &mut Entry {
@@ -580,12 +596,27 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::session::NoopJournal;
     use crate::broker::store::rows::{decode_row, encode_row};
 
     #[test]
     fn positions_without_a_generation_still_load() {
         let row = encode_row(b"key", &(7_u64, 5_u64));
         let positions: LinkRow = decode_row(b"key", &row).unwrap();
-        assert_eq!(positions, LinkRow(7, 5, 0));
+        assert_eq!(positions, LinkRow(7, 5, 0, (0, 0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn numbers_keep_growing_if_the_store_has_lost_the_changes_of_several_owners() {
+        let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
+        let next_owner = |stored| {
+            let link = Link::new(1, &journal, u64::MAX);
+            link.restore_positions(stored);
+            link.state.lock().positions()
+        };
+        let first = next_owner(LinkRow::default());
+        let third = next_owner(next_owner(first));
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(next_owner(first).0 > third.0);
     }
 }
