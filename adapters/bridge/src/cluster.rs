@@ -72,8 +72,6 @@ pub struct Shard {
 pub struct ClusterStorage {
     /// For each shard, its own connection to the log of [`LogPart::Filters`].
     pub filter_logs: Vec<Arc<dyn ReplicatedLog>>,
-    /// The capacity of one shard's store in bytes.
-    pub store_bytes: u64,
 }
 
 /// The traits of a [`Channel`].

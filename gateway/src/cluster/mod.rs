@@ -213,7 +213,6 @@ impl Cluster {
         let logs = (0..self.shards).map(|_| self.log(LogPart::Filters));
         let storage = ClusterStorage {
             filter_logs: logs.collect::<Result<_, _>>()?,
-            store_bytes: self.config.store.max_bytes,
         };
         let network = ShardNetwork::new(self.shards);
         network.storage.get_or_init(|| storage);

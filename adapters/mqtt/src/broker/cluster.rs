@@ -77,13 +77,7 @@ impl LocalShard {
     pub(crate) fn new(cx: &ComponentContext, journal: &Arc<dyn Journal>) -> Option<Self> {
         let cluster = cx.process.cluster.as_ref()?;
         let (shard, network) = (cluster.shard?, Arc::clone(&cluster.network));
-        let store_bytes = network.storage.get().map_or(u64::MAX, |it| it.store_bytes);
-        let peers = Arc::new(Peers::new(
-            shard.index,
-            network.shards(),
-            journal,
-            store_bytes,
-        ));
+        let peers = Arc::new(Peers::new(shard.index, network.shards(), journal));
         for other in peers.others() {
             peers.link(other).set_generation(shard.epoch >> 32);
         }

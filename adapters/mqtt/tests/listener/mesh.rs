@@ -200,6 +200,8 @@ async fn long_absence_of_a_shard_refuses_only_the_messages_that_it_must_store() 
     offline_subscriber(&cluster, 1, "t").await;
     let _dashboard = subscriber(&cluster, 1, "dashboard", "#").await;
     cluster.kill_shard(1).await;
+    // A reload lowers the limit while the shard runs.
+    cluster.disks[0].0.set_max_bytes(64 << 20);
     let (mut publisher, large) = (cluster.client_on(0, "publisher").await, vec![0; 512 << 10]);
     for _ in 0..64 {
         assert!(!publisher.publish_acked("other", &large).await.is_error());

@@ -127,7 +127,7 @@ mod tests {
     /// Returns a function that forwards a message with a filter and a number of hops.
     fn forwarder() -> impl Fn(&Bytes, u8) -> Forwarded {
         let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
-        let peers = Arc::new(Peers::new(0, 2, &journal, u64::MAX));
+        let peers = Arc::new(Peers::new(0, 2, &journal));
         let remote = RemoteGroup::new(&peers, &"g".into(), ShareStrategy::default());
         let mode = ForwardMode::Request;
         move |filter, hops| remote.pass_on(1, filter, &test_message("t"), mode, hops).0

@@ -80,15 +80,9 @@ pub(crate) struct RemoteGroup {
 }
 
 impl Peers {
-    /// Creates the view of shard `own`, whose store has a capacity of `store_bytes`.
-    pub(crate) fn new(
-        own: usize,
-        shards: usize,
-        journal: &Arc<dyn Journal>,
-        store_bytes: u64,
-    ) -> Self {
-        // The messages for other shards leave at least half of the store to this one.
-        let link = |shard| Link::new(shard, journal, store_bytes / (2 * shards as u64));
+    /// Creates the view of shard `own`.
+    pub(crate) fn new(own: usize, shards: usize, journal: &Arc<dyn Journal>) -> Self {
+        let link = |shard| Link::new(shard, shards, journal);
         let peers = Self {
             own,
             links: (0..shards).map(link).collect(),

@@ -213,7 +213,7 @@ mod tests {
 
     fn versions(shard: usize) -> RetainedVersions {
         let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
-        RetainedVersions::new(Arc::new(Peers::new(shard, MAX_SHARDS, &journal, 0)))
+        RetainedVersions::new(Arc::new(Peers::new(shard, MAX_SHARDS, &journal)))
     }
 
     #[test]

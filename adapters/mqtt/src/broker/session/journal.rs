@@ -76,6 +76,12 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         JournalToken::COMMITTED
     }
 
+    /// Returns the current size limit of the store in bytes.
+    #[cfg(feature = "cluster")]
+    fn max_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Saves the last sequence numbers of the messages to and from another shard.
     #[cfg(feature = "cluster")]
     fn save_link(&self, _shard: usize, _: LinkRow) -> JournalToken {

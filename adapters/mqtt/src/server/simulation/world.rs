@@ -587,7 +587,6 @@ impl Cluster {
         network.set_dialer(port(0));
         network.storage.get_or_init(|| ClusterStorage {
             filter_logs: (0..SHARDS).map(|shard| port(shard) as _).collect(),
-            store_bytes: u64::MAX,
         });
         let mut process = Process::default();
         let is_cluster = world.state().is_cluster;

@@ -37,7 +37,6 @@ impl TestCluster {
         let (network, log) = (ShardNetwork::new(shards), Arc::new(MemoryLog::default()));
         network.storage.get_or_init(|| ClusterStorage {
             filter_logs: vec![Arc::<MemoryLog>::clone(&log); shards],
-            store_bytes: 64 << 20,
         });
         Self {
             front: start_front_end(&config, &network, Arc::new(MemoryRouteTable::new())).await,

@@ -100,6 +100,10 @@ impl Store for DiskHandle {
         Box::pin(async move { self.store_unless_failed()?.stats().await })
     }
 
+    fn space(&self) -> Option<weida_bridge::store::StoreSpace> {
+        self.disk.space()
+    }
+
     fn is_fenced(&self) -> bool {
         self.fenced.load(Ordering::SeqCst)
     }

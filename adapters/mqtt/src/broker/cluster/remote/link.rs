@@ -94,9 +94,9 @@ impl Outgoing {
 #[derive(Debug)]
 pub(crate) struct Link {
     shard: usize,
+    /// The number of shards in the cluster.
+    shards: usize,
     journal: Arc<dyn Journal>,
-    /// The size of the queue up to which messages are set aside.
-    aside_bytes: usize,
     state: Mutex<State>,
     /// A summary of `state` that publishers read without the lock.
     flags: AtomicU8,
@@ -161,12 +161,12 @@ struct Entry {
 }
 
 impl Link {
-    /// Creates the link to `shard`, which may use `store_bytes` of this shard's store.
-    pub(super) fn new(shard: usize, journal: &Arc<dyn Journal>, store_bytes: u64) -> Self {
+    /// Creates the link to `shard`, which is one of `shards`.
+    pub(super) fn new(shard: usize, shards: usize, journal: &Arc<dyn Journal>) -> Self {
         Self {
             shard,
+            shards,
             journal: Arc::clone(journal),
-            aside_bytes: store_bytes.min(MAX_ASIDE_BYTES) as usize,
             state: Mutex::new(State {
                 series: rand::random(),
                 // The clock matters only if the store has lost its last changes unnoticed. In
@@ -181,12 +181,18 @@ impl Link {
         }
     }
 
+    /// Returns the size of the queue up to which messages are set aside. A reload can change it.
+    fn aside_bytes(&self) -> usize {
+        // The messages for other shards leave at least half of the store to this one.
+        (self.journal.max_bytes() / (2 * self.shards as u64)).min(MAX_ASIDE_BYTES) as usize
+    }
+
     /// Runs `change` under the lock, and updates the flags.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *self.state.lock();
         let result = change(state);
         let is_refusing =
-            state.is_full || (state.is_unreachable && state.bytes >= self.aside_bytes);
+            state.is_full || (state.is_unreachable && state.bytes >= self.aside_bytes());
         let flags = (u8::from(state.is_up) * UP)
             | (u8::from(!state.is_unreachable && !state.is_full) * READY)
             | (u8::from(state.bytes >= CONGESTED_BYTES) * CONGESTED)
@@ -288,7 +294,8 @@ impl Link {
     pub(super) fn push(&self, forward: Forward, completion: Completion) -> JournalToken {
         let (is_once, is_will) = (forward.header.is_once, forward.is_will);
         self.update(|state| {
-            if state.is_unreachable && !forward.is_durable && state.bytes >= self.aside_bytes / 2 {
+            if state.is_unreachable && !forward.is_durable && state.bytes >= self.aside_bytes() / 2
+            {
                 // The rest is kept for persistent subscribers.
                 completion.finish(ForwardResult::Full, None);
                 return JournalToken::COMMITTED;
@@ -336,16 +343,18 @@ impl Link {
             return;
         };
         let forward = &entry.forward;
-        let is_stuck = state.is_unreachable || (state.is_full && forward.is_durable);
+        if !(state.is_unreachable || (state.is_full && forward.is_durable)) {
+            return;
+        }
         let may_continue = match (&entry.completion, forward.header.mode) {
             (Some(Completion::Waiter(_)), ForwardMode::Client) => true,
             (Some(Completion::Ticket(_)), _) => {
-                !(forward.is_durable && state.bytes >= self.aside_bytes)
+                !(forward.is_durable && state.bytes >= self.aside_bytes())
             }
             // A request or the queue of a shared subscription needs the real result.
             (Some(Completion::Waiter(_)) | None, _) => false,
         };
-        if !(is_stuck && may_continue) {
+        if !may_continue {
             return;
         }
         if forward.must_not_be_lost() {
@@ -610,7 +619,7 @@ mod tests {
     async fn numbers_keep_growing_if_the_store_has_lost_the_changes_of_several_owners() {
         let journal: Arc<dyn Journal> = Arc::new(NoopJournal);
         let next_owner = |stored| {
-            let link = Link::new(1, &journal, u64::MAX);
+            let link = Link::new(1, 2, &journal);
             link.restore_positions(stored);
             link.state.lock().positions()
         };

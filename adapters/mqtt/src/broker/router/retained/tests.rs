@@ -139,7 +139,7 @@ proptest! {
 #[test]
 fn refused_message_does_not_outdate_that_of_another_shard() {
     let ((mut retained, _), now) = (retained_messages(1, 1 << 20), Instant::now());
-    let peers = Peers::new(0, 2, &retained.journal, 0);
+    let peers = Peers::new(0, 2, &retained.journal);
     retained.share_with(Arc::new(peers));
     retained.set(&message("a", b"1", None, now), now).unwrap();
     retained

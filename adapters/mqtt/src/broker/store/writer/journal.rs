@@ -35,6 +35,11 @@ impl Journal for StoreWriter {
         self.store.is_fenced()
     }
 
+    #[cfg(feature = "cluster")]
+    fn max_bytes(&self) -> u64 {
+        self.store.space().map_or(u64::MAX, |space| space.max_bytes)
+    }
+
     fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
         let login = PublisherRow::new(&record.login);
