@@ -267,6 +267,20 @@ async fn suback_does_not_wait_for_a_shard_without_owner() {
 }
 
 #[tokio::test]
+async fn message_after_a_suback_arrives_although_its_shard_has_not_read_the_filter() {
+    let cluster = start(2).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    // Shard 0 reports this only while it relies on the filters that it has read.
+    while publisher.publish_acked("t", &[0]).await != ReasonCode::NoMatchingSubscribers {
+        sleep(QUIET_PERIOD).await;
+    }
+    cluster.stall_filter_reads(0);
+    let mut reader = subscriber(&cluster, 1, "reader", "t").await;
+    publish_numbers(&mut publisher, 1..2).await;
+    assert_eq!(consume(&mut reader, 1).await, [1]);
+}
+
+#[tokio::test]
 async fn filter_log_stays_short_and_still_has_all_filters() {
     let mut cluster = start(2).await;
     let mut client = persistent_client(&cluster, 1).await;

@@ -1,10 +1,15 @@
 //! A cluster of shards and front ends on one in-process network.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use weida_bridge::cluster::testing::MemoryLog;
-use weida_bridge::cluster::{ClusterContext, ClusterStorage, Shard, ShardNetwork, shard_of};
-use weida_bridge::{MemoryRouteTable, RouteTable, Store};
+use weida_bridge::cluster::{
+    ClusterContext, ClusterStorage, LogError, ReplicatedLog, Shard, ShardNetwork, shard_of,
+};
+use weida_bridge::{BoxFuture, MemoryRouteTable, RouteTable, Store};
 use weida_mqtt::config::Config;
 
 use super::{Client, ConnectOptions, Disk, TestServer, context};
@@ -19,7 +24,33 @@ pub(crate) struct TestCluster {
     /// The first front end.
     pub(crate) front: TestServer,
     shards: Vec<Option<TestServer>>,
+    log_connections: Vec<Arc<LogConnection>>,
     epoch: u64,
+}
+
+/// One shard's connection to the filter log. Once the flag is set, its reads hang.
+#[derive(Debug)]
+struct LogConnection(Arc<MemoryLog>, AtomicBool);
+
+impl ReplicatedLog for LogConnection {
+    fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
+        self.0.append(sequence, record)
+    }
+
+    fn read(&self, from: u64) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
+        match self.1.load(Ordering::SeqCst) {
+            true => Box::pin(std::future::pending()),
+            false => self.0.read(from),
+        }
+    }
+
+    fn bounds(&self) -> BoxFuture<'_, Result<Range<u64>, LogError>> {
+        self.0.bounds()
+    }
+
+    fn purge(&self, before: u64) -> BoxFuture<'_, Result<(), LogError>> {
+        self.0.purge(before)
+    }
 }
 
 impl TestCluster {
@@ -35,8 +66,13 @@ impl TestCluster {
     /// Starts only the front end.
     pub(crate) async fn without_owners(config: Config, shards: usize) -> Self {
         let (network, log) = (ShardNetwork::new(shards), Arc::new(MemoryLog::default()));
+        let connect = |_| Arc::new(LogConnection(Arc::clone(&log), AtomicBool::new(false)));
+        let log_connections = Vec::from_iter((0..shards).map(connect));
         network.storage.get_or_init(|| ClusterStorage {
-            filter_logs: vec![Arc::<MemoryLog>::clone(&log); shards],
+            filter_logs: log_connections
+                .iter()
+                .map(|log| Arc::clone(log) as _)
+                .collect(),
         });
         Self {
             front: start_front_end(&config, &network, Arc::new(MemoryRouteTable::new())).await,
@@ -45,6 +81,7 @@ impl TestCluster {
             config,
             disks: (0..shards).map(|_| Disk::new()).collect(),
             shards: (0..shards).map(|_| None).collect(),
+            log_connections,
             epoch: 0,
         }
     }
@@ -108,6 +145,11 @@ impl TestCluster {
     /// Ends the lease of a shard, which keeps running as if it had just resumed from a pause.
     pub(crate) fn fence_shard(&self, index: usize) {
         self.shard(index).store.as_ref().unwrap().fence();
+    }
+
+    /// Stops a shard from reading the filter log. It still reaches the other shards.
+    pub(crate) fn stall_filter_reads(&self, index: usize) {
+        self.log_connections[index].1.store(true, Ordering::SeqCst);
     }
 
     /// Returns a running shard.
