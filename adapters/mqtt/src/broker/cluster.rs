@@ -44,7 +44,7 @@ use self::remote::{
 pub(crate) use self::remote::{ForwardResult, Forwarded, Peers, RemoteGroup};
 pub(super) use self::retained::RetainedVersions;
 pub(crate) use self::router::{ForwardOptions, Scope};
-pub(crate) use self::wills::WillMark;
+pub(crate) use self::wills::{LiveWill, WillMark};
 use super::router::Router;
 use super::session::Journal;
 use crate::config::ShareStrategy;

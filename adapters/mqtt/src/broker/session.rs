@@ -39,7 +39,7 @@ pub(crate) use copy::{InFlightCopy, MessageCopy};
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
-    RetainedChange, SessionRecord, StoreHealth,
+    RetainedChange, SessionRecord, StoreHealth, WillRecord,
 };
 pub(crate) use key::TableKey;
 pub(crate) use queue::{
@@ -62,7 +62,7 @@ use crate::broker::router::{
     FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
 };
 use crate::broker::store::keys::StoredKey;
-use crate::codec::{TopicName, Will};
+use crate::codec::TopicName;
 
 /// An MQTT session.
 #[derive(Debug)]
@@ -384,11 +384,22 @@ impl Session {
 
     /// Stores the will of a session that is not durable. After a crash, the session is restored as
     /// expired, which publishes the will and the event. CONNACK does not wait for this write.
-    fn store_will(&self, will: Option<&Will>, record: &SessionRecord<'_>) {
+    fn store_will(&self, will: Option<WillRecord<'_>>, record: &SessionRecord<'_>) {
         let key = StoredKey::of(self.key());
         self.has_stored_will.store(true, Ordering::Relaxed);
         self.journal().save_will(key, will);
         self.journal().save_session(key, record);
+    }
+
+    /// Stores the will with a later version, if it is stored at all.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn update_will(&self, will: &crate::codec::Will, version: u64) {
+        let will = Some((will, Some(version)));
+        if self.has_stored_will.load(Ordering::Relaxed) {
+            self.journal().save_will(StoredKey::of(self.key()), will);
+        } else if !self.has_ended() {
+            self.persister.save_will(will);
+        }
     }
 
     /// Returns the waker of the connection's driver.

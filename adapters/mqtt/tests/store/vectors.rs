@@ -207,6 +207,7 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
     let will = WillRow {
         delay_secs: 30,
         lifetime_secs: Some(60),
+        alive_at: None,
         message: message("gone", b"x", 3),
     };
     assert_encoding(

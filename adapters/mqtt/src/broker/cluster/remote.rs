@@ -67,16 +67,16 @@ pub(crate) struct Peers {
     pub(crate) interest: Interest,
     /// The comparisons of the retained messages with those of each shard.
     pub(super) comparisons: Rounds,
+    pub(super) births: Mutex<Births>,
 }
 
 /// The part of [`Peers`] that one listener group uses.
 #[derive(Debug)]
 pub(crate) struct RemoteGroup {
-    name: Arc<str>,
+    pub(super) name: Arc<str>,
     peers: Arc<Peers>,
     filters: Arc<RwLock<RemoteFilters>>,
     strategy: ShareStrategy,
-    births: Mutex<Births>,
 }
 
 impl Peers {
@@ -94,6 +94,7 @@ impl Peers {
             stop: OnceLock::new(),
             interest: Interest::new(own, shards),
             comparisons: Rounds::new(shards, own),
+            births: Mutex::new(Births::new(journal)),
         };
         peers.others().for_each(|shard| peers.forget(shard));
         peers
@@ -107,6 +108,14 @@ impl Peers {
         }
         for (key, row) in rows {
             link(key).and_then(|link| link.restore(&row));
+        }
+    }
+
+    /// Restores the birth messages that the previous owner has stored.
+    pub(crate) fn restore_births(&self, rows: Vec<(Bytes, (u64, u64))>) {
+        for (key, birth) in rows {
+            self.observe(birth.0);
+            self.births.lock().restore(&key, birth);
         }
     }
 
@@ -204,7 +213,6 @@ impl RemoteGroup {
             peers: Arc::clone(peers),
             filters: peers.filters(name),
             strategy,
-            births: Mutex::default(),
         }
     }
 
@@ -216,7 +224,8 @@ impl RemoteGroup {
     pub(crate) fn admits(&self, topic: &[u8], mark: Option<WillMark>) -> bool {
         mark.is_none_or(|mark| {
             self.peers.observe(mark.version);
-            self.births.lock().admits(topic, mark)
+            let key = mark.key(&self.name, topic);
+            self.peers.births.lock().admits(key, mark)
         })
     }
 

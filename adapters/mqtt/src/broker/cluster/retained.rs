@@ -17,7 +17,6 @@ use weida_bridge::cluster::MAX_SHARDS;
 
 use super::remote::unix_micros;
 use super::{Content, Peers};
-use crate::broker::auth::ClientLogin;
 use crate::broker::router::{Message, RetainedMessages};
 use crate::codec::{Publish, QoS, TopicName};
 
@@ -140,12 +139,7 @@ impl RetainedMessages {
     /// If the connection was lost with a gateway, `silent_at` is the last version that is known to
     /// be earlier. The will then follows that and the client's own messages, and precedes all
     /// others.
-    pub(crate) fn place_will(
-        &self,
-        will: &Message,
-        client: &ClientLogin,
-        silent_at: Option<u64>,
-    ) -> bool {
+    pub(crate) fn place_will(&self, will: &Message, client: &str, silent_at: Option<u64>) -> bool {
         let index = self.index.lock();
         let Some(versions) = &index.versions else {
             return true;
@@ -153,12 +147,19 @@ impl RetainedMessages {
         let silent_at = silent_at.unwrap_or_else(|| versions.peers.next_version());
         let current = index.messages.get(will.topic());
         let version = current.map_or(0, |entry| entry.message.version());
-        let publisher = current.and_then(|entry| entry.publisher.as_ref());
-        let is_own =
-            publisher.is_some_and(|it| it.session_ref.client_id == client.session_ref.client_id);
         let tick = (version.max(silent_at) / TICK + 1) | 1;
         will.set_version(tick * TICK + versions.peers.own as u64);
-        is_own || !is_later_message(version, silent_at)
+        drop(index);
+        !self.supersedes(will.topic(), client, silent_at)
+    }
+
+    /// Returns whether the last change of `topic` is after `version`, and not from `client`.
+    pub(super) fn supersedes(&self, topic: &TopicName, client: &str, version: u64) -> bool {
+        self.index.lock().messages.get(topic).is_some_and(|entry| {
+            let publisher = entry.publisher.as_ref();
+            is_later_message(entry.message.version(), version)
+                && publisher.is_none_or(|login| *login.session_ref.client_id != *client)
+        })
     }
 
     /// Returns whether `message` is a will that a later message has replaced.

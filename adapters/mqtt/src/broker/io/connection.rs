@@ -116,9 +116,6 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// SUBACKs that wait for other shards of a cluster, in sending order.
     #[cfg(feature = "cluster")]
     unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
-    /// The cluster's clock for retained messages when the client was last known to be connected.
-    #[cfg(feature = "cluster")]
-    received_at: u64,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
     reauth: Option<Box<reauth::PendingChallenge>>,
@@ -194,8 +191,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if (self.server.router.remote())
             .is_some_and(|remote| self.is_paused() || remote.peers().is_stopping())
         {
-            let silent_at = &self.client_handle.silent_at;
-            silent_at.get_or_init(|| self.received_at);
+            self.client_handle.mark_silent();
         }
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
@@ -351,8 +347,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 // error, the client may long have reconnected through another gateway.
                 #[cfg(feature = "cluster")]
                 Poll::Ready(Err(_)) => {
-                    let silent_at = &self.client_handle.silent_at;
-                    silent_at.get_or_init(|| self.received_at);
+                    self.client_handle.mark_silent();
                     return Err(CloseReason::LOST);
                 }
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
@@ -361,7 +356,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             // Input that has waited may be older than the loss of the client's front end.
             #[cfg(feature = "cluster")]
             if _was_drained {
-                self.received_at = self.server.router.clock();
+                self.client_handle.confirm_alive(&self.server.router);
             }
         }
         self.has_buffered_input = true;

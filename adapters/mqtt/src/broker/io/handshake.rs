@@ -240,11 +240,6 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             Arc::clone(&session_guard.client_handle),
             LoginWatch::new(&session_guard.client_handle, permit, registration),
         );
-        #[cfg(feature = "cluster")]
-        if self.server.router.is_sharded() {
-            let will = session_guard.on_disconnect.will.as_ref();
-            *session_guard.client_handle.birth.lock() = will.filter(|will| !will.retain).cloned();
-        }
         let connected = AdmittedClient {
             session_guard,
             gauge,

@@ -77,7 +77,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     let mark =
         (silent_at.filter(|_| !retains)).map(|at| WillMark::new(&will.payload, id, at, true));
     #[cfg(feature = "cluster")]
-    if (retains && !retained.place_will(&message, &login, silent_at))
+    if (retains && !retained.place_will(&message, id, silent_at))
         || (server.router.remote())
             .is_some_and(|remote| !remote.admits(will.topic.as_bytes(), mark))
     {

@@ -35,11 +35,10 @@ pub(crate) struct ConnectionHandle {
     pub(crate) ended_itself: AtomicBool,
     /// If the connection was lost with a gateway, the last version of a retained message that is
     /// known to be earlier.
-    #[cfg(feature = "cluster")]
     pub(crate) silent_at: OnceLock<u64>,
-    /// In a cluster, a will that is not retained, until the client has published to its topic.
+    /// In a cluster, the connection's will.
     #[cfg(feature = "cluster")]
-    pub(crate) birth: parking_lot::Mutex<Option<Box<crate::codec::Will>>>,
+    pub(crate) will: parking_lot::Mutex<Option<Box<crate::broker::cluster::LiveWill>>>,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -89,10 +88,9 @@ impl ConnectionHandle {
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             ended_itself: AtomicBool::new(false),
-            #[cfg(feature = "cluster")]
             silent_at: OnceLock::new(),
             #[cfg(feature = "cluster")]
-            birth: parking_lot::Mutex::default(),
+            will: parking_lot::Mutex::default(),
         });
         handle.session.attach(&handle);
         handle
@@ -100,6 +98,14 @@ impl ConnectionHandle {
 
     pub(crate) fn session(&self) -> &Arc<Session> {
         &self.session
+    }
+
+    /// In a cluster, returns the last version that is known to precede the will.
+    pub(crate) fn will_version(&self) -> Option<u64> {
+        let version = self.silent_at.get().copied();
+        #[cfg(feature = "cluster")]
+        let version = version.or_else(|| Some(self.will.lock().as_ref()?.alive_at));
+        version
     }
 
     /// Creates the span for a log line about this connection. Keeping one would cost an idle client

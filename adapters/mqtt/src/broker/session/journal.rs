@@ -25,6 +25,9 @@ use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::broker::store::rows::LinkRow;
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 
+/// A will, and in a cluster the last version that is known to precede it.
+pub(crate) type WillRecord<'a> = (&'a Will, Option<u64>);
+
 /// Persists session changes in order. The default methods store nothing and return committed
 /// tokens.
 pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
@@ -51,7 +54,7 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Saves the session's will, or deletes it for `None`.
-    fn save_will(&self, _: StoredKey, _: Option<&Will>) -> JournalToken {
+    fn save_will(&self, _: StoredKey, _: Option<WillRecord<'_>>) -> JournalToken {
         JournalToken::COMMITTED
     }
 
@@ -87,6 +90,10 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     fn save_link(&self, _shard: usize, _: LinkRow) -> JournalToken {
         JournalToken::COMMITTED
     }
+
+    /// Saves the version and the client of the last birth message for a will, or deletes them.
+    #[cfg(feature = "cluster")]
+    fn save_birth(&self, _will: &[u8; 16], _: Option<(u64, u64)>) {}
 
     /// Saves a message for another shard, or deletes it for `None`. A deletion may be delayed.
     #[cfg(feature = "cluster")]
@@ -390,7 +397,7 @@ impl Persister {
         self.with_session(|journal, session| journal.delete_session(session))
     }
 
-    pub(crate) fn save_will(&self, will: Option<&Will>) -> JournalToken {
+    pub(crate) fn save_will(&self, will: Option<WillRecord<'_>>) -> JournalToken {
         self.with_session(|journal, session| journal.save_will(session, will))
     }
 

@@ -10,6 +10,7 @@
 //! C K                spare of `S K`     E shard u8         positions of the link to a shard
 //! C K H(filter)      spare of `F K H(filter)`
 //! A shard u8 seq u64 message for another shard
+//! J H(will)          last birth message
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -73,6 +74,8 @@ pub enum Table {
     Group = b'G',
     /// QoS 2 messages that a client has not released.
     Received = b'I',
+    /// In a cluster, the last birth message for each will that is not retained.
+    Birth = b'J',
     /// Metadata of the whole store.
     Meta = b'M',
     /// Copies queued for sessions.
@@ -166,6 +169,12 @@ pub fn link(shard: usize) -> Bytes {
 #[must_use]
 pub fn forward(shard: usize, sequence: u64) -> Bytes {
     Table::Forward.key(&[&[shard as u8], &sequence.to_be_bytes()])
+}
+
+/// Returns the key of the last birth message for a will with this hash.
+#[must_use]
+pub fn birth(will: &[u8; 16]) -> Bytes {
+    Table::Birth.key(&[will])
 }
 
 /// Returns the key of a session's will.

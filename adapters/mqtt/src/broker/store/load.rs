@@ -58,6 +58,9 @@ pub(crate) struct LoadedState {
     /// The messages for other shards, by key.
     #[cfg(feature = "cluster")]
     pub(crate) forwards: Vec<(Bytes, Bytes)>,
+    /// The version and the client of each birth message, by key.
+    #[cfg(feature = "cluster")]
+    pub(crate) births: Vec<(Bytes, (u64, u64))>,
 }
 
 /// A retained message, and the client that published it.
@@ -184,9 +187,10 @@ impl LoadedStore {
         }
         let retained = scanner.retained(&clock).await?;
         #[cfg(feature = "cluster")]
-        let (links, forwards) = (
+        let (links, forwards, births) = (
             scanner.table(Table::Link).await?,
             scanner.table(Table::Forward).await?,
+            scanner.table(Table::Birth).await?,
         );
         if deletes_orphans {
             scanner.write_cleanup().await?;
@@ -213,6 +217,8 @@ impl LoadedStore {
                 links,
                 #[cfg(feature = "cluster")]
                 forwards,
+                #[cfg(feature = "cluster")]
+                births,
             },
         })
     }

@@ -335,6 +335,9 @@ pub struct WillRow<'a> {
     /// Message Expiry Interval in seconds, counted from publication.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub lifetime_secs: Option<u32>,
+    /// In a cluster, a version of retained messages at which the client was still connected.
+    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
+    pub alive_at: Option<u64>,
     /// The message.
     #[serde(rename = "m")]
     pub message: MessageRow<'a>,

@@ -54,8 +54,6 @@ struct IdleConnection<I: PublishHandlerFactory> {
     client_handle: Arc<ConnectionHandle>,
     login_watch: LoginWatch,
     handler: I::PublishHandler,
-    #[cfg(feature = "cluster")]
-    received_at: u64,
     rate_limiter: RateLimiter,
     pacing: Pacing,
     timer: Option<Pin<Box<Sleep>>>,
@@ -102,8 +100,6 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             client_handle: self.client_handle,
             login_watch: self.login_watch,
             handler: self.handler,
-            #[cfg(feature = "cluster")]
-            received_at: self.received_at,
             rate_limiter: self.rate_limiter,
             pacing: self.pacing,
             timer: self.timer,
@@ -157,8 +153,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let now = Instant::now();
         let idle = IdleConnection {
             handler: server.handlers.open(&client_handle),
-            #[cfg(feature = "cluster")]
-            received_at: server.router.clock(),
             rate_limiter: RateLimiter::new(client_handle.access().rate(), now),
             server,
             stream,
@@ -241,8 +235,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             client_handle: self.client_handle,
             login_watch: self.login_watch,
             handler: self.handler,
-            #[cfg(feature = "cluster")]
-            received_at: self.received_at,
             rate_limiter: self.rate_limiter,
             pacing: self.pacing,
             timer: self.timer,

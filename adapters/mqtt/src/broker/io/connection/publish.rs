@@ -13,7 +13,7 @@ use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
 #[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, Forwarded, WillMark};
+use crate::broker::cluster::{ForwardOptions, Forwarded};
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
@@ -261,15 +261,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         #[cfg(feature = "cluster")]
         let bytes = publish.payload.len();
         #[cfg(feature = "cluster")]
-        let mark = self.server.router.remote().and_then(|remote| {
-            let will = self
-                .client_handle
-                .birth
-                .lock()
-                .take_if(|will| will.topic == topic)?;
-            let (id, version) = (&self.session.key().client_id, remote.peers().next_version());
-            Some(WillMark::new(&will.payload, id, version, false))
-        });
+        let mark =
+            (self.client_handle).mark_publish(&self.server.router, &topic, retains && bytes == 0);
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();

@@ -148,10 +148,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }
+        let will = will.map(detached).map(Box::new);
+        #[cfg(feature = "cluster")]
+        (session_guard.client_handle).track_will(&server.router, will.as_deref());
         let token = session_guard.persist(
             DisconnectPolicy {
                 expiry_secs,
-                will: will.map(detached).map(Box::new),
+                will,
                 keep_will_stored: false,
             },
             server.handlers.has_event_routes(),

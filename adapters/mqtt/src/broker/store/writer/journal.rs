@@ -14,7 +14,7 @@ use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
 use crate::broker::router::{Message, Subscription};
 use crate::broker::session::{
     AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, RetainedChange,
-    SessionRecord, StoreHealth, will_to_publish,
+    SessionRecord, StoreHealth, WillRecord, will_to_publish,
 };
 use crate::broker::store::batch::message_row;
 use crate::broker::store::changes::QueuedCopy;
@@ -24,7 +24,7 @@ use crate::broker::store::read_queue::read_copies;
 use crate::broker::store::rows::{
     FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row,
 };
-use crate::codec::{PacketId, QoS, TopicFilter, Will};
+use crate::codec::{PacketId, QoS, TopicFilter};
 
 impl Journal for StoreWriter {
     fn atomic_batch(&self) -> AtomicBatch<'_> {
@@ -71,15 +71,16 @@ impl Journal for StoreWriter {
         self.put(keys::session(session), None, AwaitedBy::Session, false)
     }
 
-    fn save_will(&self, session: StoredKey, will: Option<&Will>) -> JournalToken {
+    fn save_will(&self, session: StoredKey, will: Option<WillRecord<'_>>) -> JournalToken {
         let key = keys::will(session);
-        let Some(will) = will else {
+        let Some((will, alive_at)) = will else {
             return self.put(key, None, AwaitedBy::None, false);
         };
         let message = will_to_publish(will.clone());
         let row = WillRow {
             delay_secs: will.properties.delay_secs.unwrap_or_default(),
             lifetime_secs: message.properties.message.message_expiry_secs,
+            alive_at,
             message: MessageRow::new(&message, None),
         };
         let value = encode_row(&key, &row);
@@ -133,6 +134,14 @@ impl Journal for StoreWriter {
             None => self.put(key, None, AwaitedBy::None, false),
             value => self.put(key, value, AwaitedBy::Publisher, true),
         }
+    }
+
+    #[cfg(feature = "cluster")]
+    fn save_birth(&self, will: &[u8; 16], birth: Option<(u64, u64)>) {
+        let key = keys::birth(will);
+        let value = birth.map(|birth| encode_row(&key, &birth));
+        // It is written as promptly as the copies of the birth message.
+        self.put(key, value, AwaitedBy::Publisher, false);
     }
 
     fn save_copy(
