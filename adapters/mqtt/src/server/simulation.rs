@@ -356,7 +356,7 @@ fn planted_repetition_at_qos_2_is_caught() {
 
 #[test]
 fn planted_divergence_of_retained_messages_is_caught() {
-    assert_caught(Planted::RetainedAreNotCompared, 2, "\"r/");
+    assert_caught(Planted::RetainedAreNotCompared, 12, "\"r/");
 }
 
 #[test]
@@ -366,5 +366,5 @@ fn planted_trust_in_old_filters_is_caught() {
 
 #[test]
 fn planted_late_will_is_caught() {
-    assert_caught(Planted::WillIgnoresTheSilence, 8, "\"s/back");
+    assert_caught(Planted::WillIgnoresTheSilence, 10, "\"s/back");
 }

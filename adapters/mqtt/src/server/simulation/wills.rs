@@ -1,4 +1,4 @@
-//! The wills of connections that their shard does not read while their gateway is lost.
+//! The wills of connections whose shard does not notice the loss of their gateway in time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::clients::{Client, Connection, Step, connect_with_will, message};
 use super::id_on;
-use super::world::{Cluster, Fault, World};
-use crate::codec::{Packet, PacketId, Publish, QoS};
+use super::world::{Cluster, Fault, Planted, World};
+use crate::codec::{Disconnect, Packet, PacketId, Publish, QoS};
 
 /// The topic of each device, whether it retains its status, and whether it comes back.
 const DEVICES: [(&str, bool, bool); 4] = [
@@ -46,8 +46,8 @@ async fn come_online(
 
 /// Devices use shard 0 through gateway 2. The store of `full_shard` fills up, and each device sends
 /// `count` messages, which makes shard 0 stop reading. Gateway 2 is then killed, and some devices
-/// come back. Returns whether the wills have arrived by then.
-async fn assert_wills_keep_their_order(full_shard: usize, count: u16) -> bool {
+/// come back. Shard 0 then `crashes` too. Returns whether the wills have arrived before that.
+async fn assert_wills_keep_their_order(full_shard: usize, count: u16, crashes: bool) -> bool {
     let world = World::new(0, None);
     let (mut cluster, mut tasks) = (Cluster::start(&world, true).await, JoinSet::new());
     let mut subscribe = |name, filter: &str| {
@@ -86,8 +86,19 @@ async fn assert_wills_keep_their_order(full_shard: usize, count: u16) -> bool {
     wait(2).await;
     let is_prompt = (world.state().received.iter()).any(|(_, _, payload)| payload == "offline");
     world.state().fault = None;
+    if crashes {
+        cluster.restart(0).await;
+    }
+    assert_final_status(&world, cluster).await;
+    is_prompt
+}
+
+/// Asserts that only the devices that are gone are `offline`, for the reader and a new subscriber.
+async fn assert_final_status(world: &Arc<World>, mut cluster: Cluster) {
     wait(30).await;
-    subscribe("auditor", "s/#");
+    let auditor = Client::persistent(id_on(1, "auditor"), [Step::Subscribe("s/#".into())]);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(auditor.run(Arc::clone(world)));
     wait(5).await;
     cluster.check();
     let view = super::view(&world.state());
@@ -96,24 +107,76 @@ async fn assert_wills_keep_their_order(full_shard: usize, count: u16) -> bool {
     assert_eq!(live, ["online", "online", "offline", "offline"]);
     let retained = ["s/back", "s/gone"].map(|topic| status("auditor", topic));
     assert_eq!(retained, ["online", "offline"]);
-    is_prompt
 }
 
 /// A publish for the full shard is not acknowledged. If the wills waited for that to time out, a
 /// new owner of shard 0 would publish them without their order.
 #[tokio::test(start_paused = true)]
 async fn shard_notices_a_lost_gateway_while_an_acknowledgement_is_withheld() {
-    assert!(Box::pin(assert_wills_keep_their_order(1, 1)).await);
+    assert!(Box::pin(assert_wills_keep_their_order(1, 1, false)).await);
 }
 
 /// More input follows than shard 0 reads ahead, so it closes the connection after 20 s.
 #[tokio::test(start_paused = true)]
 async fn will_precedes_later_messages_if_a_paused_connection_times_out() {
-    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000)).await);
+    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000, false)).await);
 }
 
 /// Too many acknowledgements wait for the store. Afterwards, the shard reads an old PINGREQ.
 #[tokio::test(start_paused = true)]
 async fn will_precedes_later_messages_if_a_paused_connection_resumes() {
-    Box::pin(assert_wills_keep_their_order(0, 1300)).await;
+    Box::pin(assert_wills_keep_their_order(0, 1300, false)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn will_precedes_later_messages_if_the_shard_of_a_paused_connection_crashes() {
+    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000, true)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wills_keep_their_order_if_all_shards_crash_before_they_notice_a_lost_gateway() {
+    Box::pin(assert_order_after_crashes(None)).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = r#"left: ["online", "offline", "offline", "offline"]"#)]
+async fn planted_loss_of_birth_messages_is_caught() {
+    Box::pin(assert_order_after_crashes(Some(
+        Planted::BirthsAreForgotten,
+    )))
+    .await;
+}
+
+/// Only the stores tell the new owners which devices are back, and when the others were last alive.
+async fn assert_order_after_crashes(planted: Option<Planted>) {
+    let world = World::new(0, planted);
+    let (mut cluster, mut tasks) = (Cluster::start(&world, true).await, JoinSet::new());
+    let reader = Client::persistent(id_on(1, "reader"), [Step::Subscribe("s/#".into())]);
+    tasks.spawn(reader.run(Arc::clone(&world)));
+    wait(2).await;
+    let mut old = Vec::new();
+    for (topic, retain, _) in DEVICES {
+        old.push(come_online(&world, 2, 0, (topic, retain)).await);
+    }
+    // Other clients publish the same status, and leave without a will.
+    let visit = async |is_back: bool| {
+        sleep(Duration::from_millis(500)).await;
+        for (topic, retain, _) in DEVICES.into_iter().filter(|device| device.2 == is_back) {
+            let mut connection = come_online(&world, 1, 1, (topic, retain)).await;
+            (connection.send(&Packet::Disconnect(Disconnect::default()))).await;
+        }
+        wait(1).await;
+    };
+    // These messages precede the last input of the devices, so they must not suppress their wills.
+    visit(false).await;
+    for connection in &mut old {
+        connection.send(&Packet::Pingreq).await;
+    }
+    wait(1).await;
+    world.kill(2);
+    visit(true).await;
+    assert!(world.state().received.iter().all(|got| got.2 == "online"));
+    cluster.restart(1).await;
+    cluster.restart(0).await;
+    assert_final_status(&world, cluster).await;
 }

@@ -19,7 +19,7 @@ use tokio::io::{
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_bridge::adapter::Process;
@@ -61,6 +61,8 @@ pub(super) enum Planted {
     ReaderTrustsOldFilters,
     /// The loss of a front end looks like a client that closes its connection.
     WillIgnoresTheSilence,
+    /// The birth messages are not stored.
+    BirthsAreForgotten,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -172,8 +174,6 @@ pub(super) struct Cluster {
     fronts: [JoinSet<()>; SHARDS],
     shards: [(JoinSet<()>, CancellationToken); SHARDS],
     epoch: u64,
-    /// When a gateway last stopped responding.
-    lost_at: Instant,
 }
 
 impl World {
@@ -484,6 +484,7 @@ impl Store for Port {
             let lost = match self.world.planted {
                 Some(Planted::MessagesAreNotSetAside) => Table::Forward as u8,
                 Some(Planted::ReceiverForgetsItsPosition) => Table::Link as u8,
+                Some(Planted::BirthsAreForgotten) => Table::Birth as u8,
                 _ => 0,
             };
             let mut kept = Batch::new();
@@ -549,7 +550,6 @@ impl Cluster {
             fronts: Default::default(),
             shards: Default::default(),
             epoch: 0,
-            lost_at: Instant::now(),
         };
         for index in (0..SHARDS).filter(|index| is_cluster || *index == 0) {
             cluster.start_gateway(index).await;
@@ -645,6 +645,16 @@ impl Cluster {
         world.state().owners[index] = gateway;
     }
 
+    /// Kills a gateway that has only its own shard, and starts both again.
+    pub(super) async fn restart(&mut self, gateway: usize) {
+        let node = self.world.node(gateway).unwrap();
+        node.is_fenced.store(true, Ordering::Relaxed);
+        node.dead.cancel();
+        (self.fronts[gateway], self.shards[gateway]) = Default::default();
+        self.start_gateway(gateway).await;
+        self.start_shard(gateway, gateway).await;
+    }
+
     fn set_fault(&self, fault: Option<(Fault, usize)>) {
         let state = &mut *self.world.state();
         let (changed, victim) = fault.or(state.fault).unwrap();
@@ -666,13 +676,6 @@ impl Cluster {
             Some(_) => Fault::Kill,
             None => chosen.unwrap_or(fault),
         };
-        if matches!(
-            fault,
-            Fault::Kill | Fault::KillWhenFull | Fault::LongPause | Fault::Move
-        ) {
-            // The order of a will is lost if a shard ends before it has noticed an earlier loss.
-            sleep_until(self.lost_at + IDLE_TIMEOUT + 25 * POLL).await;
-        }
         let owners = world.state().owners;
         let (gateway, duration) = (owners[shard], world.random_time(500..7000));
         let (node, next) = (
@@ -724,7 +727,6 @@ impl Cluster {
                 tasks.push(std::mem::take(&mut self.fronts[gateway]));
                 node.is_paused.store(true, Ordering::Relaxed);
                 node.is_fenced.store(true, Ordering::Relaxed);
-                self.lost_at = Instant::now();
                 world.trace(format_args!("gateway {gateway} stops"));
                 world.state().processes[gateway] = None;
                 if fault != Fault::LongPause {
