@@ -32,11 +32,11 @@ pub(super) async fn read(store: &dyn Store) -> Result<(Option<GatewayId>, usize)
 }
 
 /// Returns the rows for a store.
-pub(super) fn rows(id: Option<GatewayId>, shards: usize) -> Batch {
+pub(super) fn rows(id: GatewayId, shards: usize) -> Batch {
     let count = u8::try_from(shards).expect("there are at most 64 shards");
     let batch = Batch::new().without_size_limit();
     let batch = batch.put(SHARDS_KEY, vec![count]);
-    (id.into_iter()).fold(batch, |batch, id| batch.put(ID_KEY, id.0.to_vec()))
+    batch.put(ID_KEY, id.0.to_vec())
 }
 
 /// Returns the ID in a shard's store. A new store gets `initial`.
@@ -45,15 +45,15 @@ pub(super) fn rows(id: Option<GatewayId>, shards: usize) -> Batch {
 /// Fails if the store belongs to a cluster with another number of shards.
 pub(super) async fn check(
     store: &dyn Store,
-    initial: Option<GatewayId>,
+    initial: GatewayId,
     ours: usize,
-) -> Result<Option<GatewayId>, RunError> {
+) -> Result<GatewayId, RunError> {
     match read(store).await? {
         (None, _) => {
             let write = async { store.batch(rows(initial, ours)).await?.await };
             write.await.map(|()| initial).map_err(storage_failure)
         }
-        (id, stored) if stored == ours => Ok(id),
+        (Some(id), stored) if stored == ours => Ok(id),
         (_, theirs) => Err(ClusterError::ShardCount { ours, theirs }.into()),
     }
 }
@@ -66,12 +66,9 @@ mod tests {
 
     #[tokio::test]
     async fn store_keeps_its_id_and_refuses_another_number_of_shards() {
-        let (first, second) = (Some(GatewayId([1; 8])), Some(GatewayId([2; 8])));
+        let (first, second) = (GatewayId([1; 8]), GatewayId([2; 8]));
         for (shards, other) in [(1, 6), (6, 1), (6, 64)] {
             let store = MemoryStore::new(u64::MAX, u64::MAX);
-            // The backup of an unused shard has only the number.
-            assert_eq!(check(&store, None, shards).await.unwrap(), None);
-            assert_eq!(read(&store).await.unwrap(), (None, shards));
             assert_eq!(check(&store, first, shards).await.unwrap(), first);
             assert_eq!(check(&store, second, shards).await.unwrap(), first);
             let reason = check(&store, first, other).await.unwrap_err().reason;

@@ -307,8 +307,7 @@ impl ShardContext {
             true => resources.gateway_id,
             false => labels::derive_id(&cluster.name, process.fingerprint()),
         };
-        let gateway_id = labels::check(&**store, Some(initial_id), cluster.shards.get()).await?;
-        let gateway_id = gateway_id.unwrap_or(initial_id);
+        let gateway_id = labels::check(&**store, initial_id, cluster.shards.get()).await?;
         if is_alone && gateway_id != initial_id {
             // The gateway needs this ID if it leaves the cluster with its copy.
             let saved = identity::save_gateway_id(&config.gateway.data_dir, gateway_id);

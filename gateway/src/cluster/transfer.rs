@@ -68,40 +68,41 @@ impl Cluster {
     /// shards are read one after the other, while their owners keep running.
     ///
     /// # Errors
-    /// Fails if no shard has been used, because restoring such a backup would delete everything.
+    /// Fails if a shard is lost or has never been used, because restoring such a backup would
+    /// delete its data.
     pub(crate) async fn back_up(
         &self,
         folder: &Path,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<u64, RunError> {
-        let (shards, mut rows, mut is_used) = (self.shards, 0, false);
+        let (shards, mut rows) = (self.shards, 0);
         let complete = |shard| self.settings.shard_folder(folder, shard);
         let partial = |shard| complete(shard).with_added_extension("partial");
-        for shard in 0..shards {
+        for (shard, checkpoints) in self.saved_checkpoints().into_iter().enumerate() {
+            let log = self.log(LogPart::Shard(shard))?;
+            if !self.is_intact(&*log, checkpoints).await? {
+                return Err(RunError::fatal(format!(
+                    "the stream of shard {shard} has lost data; run `cluster recover` first"
+                )));
+            }
             let copy = self.open_store(partial(shard)).await?;
-            read_log(
-                self.log(LogPart::Shard(shard))?,
-                Arc::clone(&copy),
-                self.lease,
-            )
-            .await?;
-            is_used |= labels::check(&*copy, None, shards).await?.is_some();
+            read_log(log, Arc::clone(&copy), self.lease).await?;
+            if !matches!(labels::read(&*copy).await?, (Some(_), count) if count == shards) {
+                drop(tokio::fs::remove_dir_all(partial(shard)).await);
+                return Err(RunError::fatal(format!(
+                    "cluster {} has no data for shard {shard} of {shards} on broker {}; check \
+                     `cluster.name`, `cluster.shards` and the broker's account",
+                    self.settings.name, self.settings.broker
+                )));
+            }
             rows += copy.stats().await.map_err(storage_failure)?.entries;
             progress(shard as u64 + 1, shards as u64);
         }
         for shard in 0..shards {
-            let finished = match is_used {
-                true => tokio::fs::rename(partial(shard), complete(shard)).await,
-                false => tokio::fs::remove_dir_all(partial(shard)).await,
-            };
-            finished.map_err(storage_failure)?;
+            let finished = tokio::fs::rename(partial(shard), complete(shard));
+            finished.await.map_err(storage_failure)?;
         }
-        is_used.then_some(rows).ok_or_else(|| {
-            RunError::fatal(format!(
-                "cluster {} has no data on broker {}; check `cluster.name` and the broker's account",
-                self.settings.name, self.settings.broker
-            ))
-        })
+        Ok(rows)
     }
 
     /// Copies the stores in `folders` into the cluster, and returns their number of rows. There is
@@ -149,7 +150,7 @@ impl Cluster {
         let all_bans = self
             .collect_bans(&logs[..shards], &sources, copy, kept)
             .await?;
-        let extra = labels::rows(Some(id), shards).put(BANS_KEY, all_bans);
+        let extra = labels::rows(id, shards).put(BANS_KEY, all_bans);
         let total = rows * (shards / sources.len()) as u64;
         self.replace_logs(&logs, &sources, extra, |done| progress(done, total))
             .await?;

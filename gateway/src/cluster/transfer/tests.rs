@@ -16,6 +16,8 @@ use weida_cluster::{
 use super::*;
 use crate::cluster::shards::tests::{FILE, load_config};
 
+const ID: GatewayId = GatewayId([1; 8]);
+
 /// A cluster with two shards, whose logs are in memory.
 struct Fixture {
     cluster: Cluster,
@@ -59,7 +61,7 @@ impl Fixture {
         let (cluster, shards) = (&self.cluster, &self.logs[..2]);
         cluster.wait_until_stopped(shards, true).await?;
         let bans = cluster.collect_bans(shards, sources, empty_store(), Arc::clone(&self.kept));
-        let extra = labels::rows(Some(GatewayId([1; 8])), 2).put(BANS_KEY, bans.await?);
+        let extra = labels::rows(ID, 2).put(BANS_KEY, bans.await?);
         cluster
             .replace_logs(&self.logs, sources, extra, progress)
             .await
@@ -143,7 +145,7 @@ async fn import_keeps_the_bans_of_both_stores() {
         store(&[("!bans", NEW)]).await,
     ];
     let written =
-        (fixture.cluster).replace_logs(&fixture.logs, &current, labels::rows(None, 2), drop);
+        (fixture.cluster).replace_logs(&fixture.logs, &current, labels::rows(ID, 2), drop);
     written.await.unwrap();
     let sources = [empty_store(), store(&[("!bans", BACKUP)]).await];
     fixture.import(&sources, drop).await.unwrap();

@@ -444,6 +444,9 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     first.configure(&key, &servers, &renamed);
     std::fs::write(&key, pem).unwrap();
     std::fs::write(&passwords[0], "").unwrap();
+    let backup = first.folder.path().join("backup");
+    let (is_ok, output) = (first.command(&["store", "backup", backup.to_str().unwrap()])).await;
+    assert!(!is_ok && output.contains("has lost data"), "{output}");
     // The copies of a stopped gateway may be outdated.
     let (is_ok, output) = second.command(&["cluster", "recover"]).await;
     assert!(!is_ok && output.contains("start all gateways"), "{output}");
