@@ -122,8 +122,8 @@ pub struct Restore {
 
 impl Restore {
     /// Replaces the log's contents with the rows of `source` whose key is selected, followed by
-    /// `extra`. If `source` lacks changes and the log is longer, this keeps the log's contents
-    /// instead. Returns whether they were replaced.
+    /// `extra`. If `source` lacks changes and the log has more of them, this keeps the log's
+    /// contents instead. Returns whether they were replaced.
     ///
     /// # Errors
     /// Fails if the log is not lost or stays unavailable, or if something else writes to it.
@@ -145,7 +145,11 @@ impl Restore {
         };
         let (last, bounds) = retry(lease, inspect).await?;
         let Checkpoints { known, copy } = checkpoints;
-        let is_longer = copy.is_none_or(|copy| copy < known && copy.sequence < bounds.end);
+        // A log that was started empty after the loss has none of the copy's rows.
+        let origin = last.as_ref().map_or(0, |(_, profile)| profile.origin);
+        let is_longer = copy.is_none_or(|copy| {
+            copy < known && copy.sequence < bounds.end && [0, origin].contains(&copy.origin)
+        });
         let base = last.map(|(record, _)| record.base);
         let base = base.filter(|base| is_longer && bounds.start <= *base);
         let mut member = member(Arc::clone(&log), Arc::new(MemoryStore::new(0, 0)), lease);

@@ -493,6 +493,19 @@ async fn new_gateway_stops_serving_an_empty_log_when_one_with_a_copy_returns() {
     cluster.start(0);
     sleep(LEASE).await;
     assert!(cluster.is_lost(0) && cluster.work().1 == copies);
+    // The old copy replaces the new log, also if it lacks the last change.
+    let mut checkpoints = cluster.gateways[&0].status.borrow().checkpoints[0];
+    checkpoints.known = checkpoints.copy.unwrap();
+    checkpoints.known.sequence += 1;
+    let restore = Restore {
+        log: cluster.site(0).log(0),
+        source: empty_store(),
+        checkpoints,
+        shards: 1,
+        lease: LEASE,
+    };
+    cluster.world.lock().shards[0].acknowledged = (0, 0);
+    assert!(restore.run(|_| true, Batch::new()).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
