@@ -350,6 +350,20 @@ impl Engine {
         changed.unwrap_or(false)
     }
 
+    /// Makes the route treat its destination as disconnected, or ends that for `None`. The route's
+    /// status shows the `reason`.
+    pub fn set_hold(&self, reason: Option<&'static str>) {
+        self.update(|shared, now| shared.core.set_hold(reason, now));
+    }
+
+    /// Returns the numbers from that of the oldest message in memory or in the spool, up to that of
+    /// the next message. Returns `None` while the route is paused or closed, or its spool is locked,
+    /// because it may then still receive older messages.
+    #[must_use]
+    pub fn pending_range(&self) -> Option<std::ops::Range<u64>> {
+        self.lock().core.pending_range()
+    }
+
     /// Returns whether the route is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {

@@ -8,6 +8,7 @@
 //! shard 0 has decided its outcome, and its size limits the receiver's backlog.
 //! [`directory`] pairs it with that route, and [`wire`] describes the protocol.
 
+mod backlog;
 mod directory;
 mod receiver;
 mod registry;
@@ -28,6 +29,7 @@ use weida_bridge::RouteId;
 use weida_bridge::cluster::{Shard, ShardNetwork};
 use weida_bridge::engine::ForwardHandle;
 
+use self::backlog::ForwardedRoutes;
 use self::directory::Directory;
 use crate::route::{RouteHandle, RouteShared};
 use crate::storage::Persistence;
@@ -43,6 +45,7 @@ pub(super) struct ShardForwarder {
     directory: watch::Sender<Directory>,
     /// Starts the task that sends or receives the list of the routes of shard 0.
     start_listing: Once,
+    forwarded: tokio::sync::Mutex<ForwardedRoutes>,
 }
 
 impl ShardForwarder {

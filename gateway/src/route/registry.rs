@@ -25,7 +25,8 @@ use tracing::{info, warn};
 use weida_bridge::adapter::{AnyEnd, AnySpec, FanOut, Process, QueueStorage, RouteStats, Upstream};
 use weida_bridge::engine::{Rate, RateLimiter, RouteEnds};
 use weida_bridge::{
-    Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
+    BoxFuture, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle,
+    TaskScope,
 };
 use weida_core::Filter;
 
@@ -80,9 +81,15 @@ pub(crate) trait Forwarder: Send + Sync {
         tasks: &mut TaskScope,
     );
 
-    /// Warns of each route that `next` moves from shard 0 to every shard while it has a spool. The
-    /// other shards do not wait for that spool. Call this before `next` is activated.
-    fn warn_of_reordering(&self, registry: &RouteRegistry, current: &Config, next: &Config);
+    /// Makes each route that has moved from shard 0 to every shard wait for the messages that it
+    /// has forwarded. Call this before `next`, which has the routes of `config`, is activated.
+    fn hold_moved<'a>(
+        self: Arc<Self>,
+        registry: &'a RouteRegistry,
+        config: &'a Config,
+        next: &'a RouteSet,
+        tasks: &'a mut TaskScope,
+    ) -> BoxFuture<'a, ()>;
 }
 
 /// The [shared value](Process::shared) that is set if the process is one of several shards.

@@ -131,8 +131,8 @@ impl Persistence {
         &self.records
     }
 
-    pub(crate) fn store(&self) -> &dyn Store {
-        &*self.store
+    pub(crate) const fn store(&self) -> &Arc<dyn Store> {
+        &self.store
     }
 
     /// Returns the size of all replay histories, in bytes.

@@ -180,6 +180,13 @@ impl Topology {
             persistence.store().set_max_bytes(config.store.max_bytes);
         }
         self.routes.carry_pauses(&config, &routes).await;
+        let forwarder = self.routes.forwarder();
+        if let Some(forwarder) = forwarder.clone() {
+            let tasks = &mut self.background;
+            forwarder
+                .hold_moved(&self.routes, &config, &routes, tasks)
+                .await;
+        }
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 
         // There is no await from here until the replaced components are signalled to stop, so that
@@ -189,10 +196,6 @@ impl Topology {
         if let Some(credentials) = credentials {
             process.shared::<Credentials>().commit(credentials);
             process.security.set_limits(&config.settings.limits);
-        }
-        let forwarder = self.routes.forwarder();
-        if let (Some(forwarder), Some(current)) = (&forwarder, &self.active.config) {
-            forwarder.warn_of_reordering(&self.routes, current, &config);
         }
         let (background, stop) = (&mut self.background, self.components.token());
         let draining = self.routes.activate(&config, routes, background, stop);

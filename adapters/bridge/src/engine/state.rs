@@ -76,6 +76,8 @@ pub(crate) struct RouteCore {
     sink: SinkState,
     phase: Phase,
     paused: bool,
+    /// The reason why the destination counts as disconnected, whatever its state is.
+    hold: Option<&'static str>,
     /// Whether the route is halted because a message was undeliverable.
     halted: bool,
     /// A lower limit on the number of messages in memory, set under memory pressure.
@@ -340,6 +342,7 @@ impl RouteCore {
             sink: SinkState::default(),
             phase: Phase::Closed,
             paused: false,
+            hold: None,
             halted: false,
             memory_limit: None,
             sources: Slab::new(),
@@ -434,6 +437,26 @@ impl RouteCore {
         }
     }
 
+    pub(crate) fn set_hold(&mut self, reason: Option<&'static str>, now: Instant) {
+        self.advance_clock(now);
+        let was_connected = self.is_connected();
+        self.hold = reason;
+        if self.is_connected() != was_connected {
+            self.connection_changed(now);
+        }
+    }
+
+    /// See [`Engine::pending_range`](super::Engine::pending_range).
+    pub(crate) fn pending_range(&self) -> Option<std::ops::Range<u64>> {
+        let in_memory = self.entries.iter().map(|(_, entry)| entry.seq);
+        let skipped = self.keys.states.values();
+        let skipped = skipped.filter_map(|key| key.skipped.first().copied());
+        let unread = (self.spool.messages > 0).then_some(self.spool.cursor);
+        let first = in_memory.chain(skipped).chain(unread).min();
+        let is_known = self.phase == Phase::Running && !self.paused && self.spool_locks == 0;
+        is_known.then_some(first.unwrap_or(self.next_seq)..self.next_seq)
+    }
+
     /// Pauses or resumes admission, and returns whether that changed anything.
     pub(crate) fn set_paused(&mut self, paused: bool) -> bool {
         let changed = std::mem::replace(&mut self.paused, paused) != paused;
@@ -497,7 +520,7 @@ impl RouteCore {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.sink.connection == ConnectionState::Connected
+        self.sink.connection == ConnectionState::Connected && self.hold.is_none()
     }
 
     /// Returns the number of messages that closing the route would interrupt or lose.

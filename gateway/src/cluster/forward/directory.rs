@@ -87,6 +87,12 @@ impl Directory {
         self.pair();
     }
 
+    /// On shard 0, returns the active route that matches the route of another shard best.
+    pub(super) fn counterpart(&self, route: RouteIdentity) -> Option<Arc<RouteHandle>> {
+        let offer = RouteIdentity::pair(&[route], self.list.clone()).pop()??;
+        Some(Arc::clone(&self.offers.get(&offer)?.0))
+    }
+
     fn pair(&mut self) {
         let (identities, names) = &self.routes;
         let offers = RouteIdentity::pair(identities, self.list.clone());

@@ -6,15 +6,14 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
-use weida_bridge::TaskScope;
 use weida_bridge::adapter::{DrainPhases, Process};
 use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
+use weida_bridge::{BoxFuture, TaskScope};
 
 use super::{STOP_GRACE, ShardForwarder, receiver};
 use crate::config::Config;
 use crate::route::RouteHandle;
-use crate::route::registry::{EngineKey, Forwarder, ForwarderSlot, RouteRegistry};
+use crate::route::registry::{EngineKey, Forwarder, ForwarderSlot, RouteRegistry, RouteSet};
 
 impl ShardForwarder {
     /// Makes the topology of `process` use a forwarder.
@@ -24,6 +23,7 @@ impl ShardForwarder {
             shard,
             directory: watch::Sender::default(),
             start_listing: Once::new(),
+            forwarded: tokio::sync::Mutex::default(),
         });
         process.shared::<ForwarderSlot>().get_or_init(|| forwarder);
     }
@@ -70,7 +70,16 @@ impl Forwarder for ShardForwarder {
         });
         self.start_listing.call_once(|| {
             let (stop, lists) = match is_primary {
-                true => (stop_sources, Arc::clone(&self).send_lists().boxed()),
+                true => {
+                    let reports = Arc::clone(&self).report_backlogs();
+                    tasks.spawn(
+                        stop_sources
+                            .clone()
+                            .run_until_cancelled_owned(reports)
+                            .map(|_| ()),
+                    );
+                    (stop_sources, Arc::clone(&self).send_lists().boxed())
+                }
                 false => (
                     registry.close.clone(),
                     Arc::clone(&self).receive_lists().boxed(),
@@ -104,25 +113,16 @@ impl Forwarder for ShardForwarder {
         tasks.spawn(async move { forward.await.unwrap_or_default() });
     }
 
-    fn warn_of_reordering(&self, registry: &RouteRegistry, current: &Config, next: &Config) {
-        let active = registry.active();
-        for config in &next.routes {
-            let Some(route) = active.get(&config.route.id) else {
-                continue;
-            };
-            let has_spread = config.is_from_sharded_listener()
-                && current.single_shard_reason(route.config()).is_some()
-                && next.single_shard_reason(config).is_none();
-            if !has_spread || route.config().is_forwarded {
-                continue;
-            }
-            let counters = route.engine().counters();
-            let unfinished = route.engine().unfinished() as u64;
-            let messages = (counters.queued + counters.in_flight).saturating_sub(unfinished);
-            if messages > 0 {
-                warn!(code = "RTE020", route = %route.id(), messages,
-                    "route now runs on every shard, so new messages can overtake its spool");
-            }
+    fn hold_moved<'a>(
+        self: Arc<Self>,
+        registry: &'a RouteRegistry,
+        config: &'a Config,
+        next: &'a RouteSet,
+        tasks: &'a mut TaskScope,
+    ) -> BoxFuture<'a, ()> {
+        match self.shard.index {
+            PRIMARY_SHARD => Box::pin(async {}),
+            _ => Box::pin(self.hold(registry, config, next, tasks)),
         }
     }
 }

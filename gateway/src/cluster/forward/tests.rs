@@ -14,7 +14,7 @@ use weida_bridge::{
 };
 
 use self::harness::{
-    Link, SECOND, TestShard, acks, at_most_once, config, deliver, message, number,
+    Link, SECOND, TestShard, acks, at_most_once, config, deliver, message, number, routes,
 };
 use super::wire::{self, Response};
 use crate::config::Config;
@@ -356,6 +356,65 @@ async fn route_that_leaves_shard_0_first_finishes_its_forwarded_messages() {
     assert_eq!(deliver(&mut sink).await, [0; 0]);
     assert_eq!(deliver(&mut primary.sink()).await, [1]);
     assert_eq!(deliver(&mut sink).await, [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_that_leaves_shard_0_spools_until_shard_0_has_delivered_its_spool() {
+    let spill = |is_forwarded| config("overflow = 'spill'", is_forwarded);
+    for (reloads, restarts) in [(true, false), (true, true), (false, true)] {
+        let (link, disk) = (Link::new(), FaultyStore::new());
+        let start = async |epoch, config| {
+            TestShard::start_with(&link, Shard { index: 1, epoch }, config, &disk).await
+        };
+        let publish = async |shard: &TestShard, number| {
+            let mut source = shard.source();
+            source.push(Some(number), message("c", number));
+            assert_eq!(acks(&mut source).await[0].outcome, Outcome::Stored);
+        };
+        let primary = TestShard::start(&link, 0, spill(false)).await;
+        let mut other = start(1, spill(true)).await;
+        publish(&other, 1).await;
+        if reloads {
+            other.reload(spill(false)).await;
+        }
+        if restarts {
+            other.drain().await;
+            other = start(2, spill(false)).await;
+        }
+        let mut sink = other.sink();
+        sleep(SECOND).await;
+        publish(&other, 2).await;
+        assert_eq!(deliver(&mut sink).await, [0; 0]);
+
+        // The route does not wait for the messages that shard 0 has received since.
+        publish(&primary, 3).await;
+        let (mut first_sink, mut batch) = (primary.sink(), Vec::new());
+        first_sink.recv_many(&mut batch, 1).await.unwrap();
+        assert_eq!(number(&batch[0]), 1);
+        assert_eq!(deliver(&mut sink).await, [0; 0]);
+        first_sink.complete([(batch[0].id, Outcome::Receipt)]);
+        assert_eq!(deliver(&mut sink).await, [2]);
+
+        // The next owner does not wait again.
+        drop(sink);
+        other.drain().await;
+        let other = start(3, spill(false)).await;
+        publish(&other, 4).await;
+        assert_eq!(deliver(&mut other.sink()).await, [4]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_route_does_not_wait_for_a_removed_one_with_the_same_ends() {
+    let mut both = routes(&[("r", "*"), ("old", "*")], "", false);
+    both.routes[1].is_forwarded = true;
+    // Shard 0 is absent.
+    let mut other = TestShard::start(&Link::new(), 1, both).await;
+    other.reload(config("", false)).await;
+    let mut source = other.source();
+    source.push(Some(1), message("c", 1));
+    acks(&mut source).await;
+    assert_eq!(deliver(&mut other.sink()).await, [1]);
 }
 
 #[tokio::test(start_paused = true)]

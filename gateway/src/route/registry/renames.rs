@@ -14,7 +14,7 @@ use crate::storage::{RouteDigest, route_name};
 
 /// Hashes by which a route is recognized in another configuration, from the best match to the
 /// worst: its ends and name, all keys except the name, its ends, and its name.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteIdentity([[u8; 16]; 4]);
 
 impl RouteIdentity {

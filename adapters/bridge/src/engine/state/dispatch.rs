@@ -138,6 +138,7 @@ impl RouteCore {
             && self.handover.is_none()
             && !self.isolating
             && !self.halted
+            && self.hold.is_none()
             && self.phase != Phase::Closed
     }
 

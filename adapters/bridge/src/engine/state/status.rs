@@ -68,6 +68,9 @@ impl RouteCore {
             ((ConnectionState::Connected, _), (ConnectionState::Connected, _)) => {}
         }
         let oldest = self.oldest();
+        if let Some(reason) = self.hold {
+            return Status::new(Blocked, reason, oldest);
+        }
         if self.are_dead_letters_full() {
             return Status::new(Blocked, "the dead-letter queue is full", oldest);
         }
