@@ -9,6 +9,7 @@
 
 mod clients;
 mod wills;
+mod withheld;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -44,7 +44,7 @@ use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
 use super::login_watch::LoginWatch;
 use super::rate::RateLimiter;
-use super::read::ReadBuffer;
+use super::read::{MAX_READ_BYTES, ReadBuffer};
 use super::stream::Stream;
 use super::will;
 use super::write::WriteBuffer;
@@ -252,7 +252,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 return Ok(());
             }
             self.apply_reload()?;
-            let paused = self.is_paused();
+            let (paused, read_ahead) = (self.is_paused(), self.read_ahead_limit());
             let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
             let acks = &mut self.acks.queue;
@@ -297,8 +297,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 cx.waker().wake_by_ref();
                 return Ok(());
             }
-            // If a pause ended in this pass, the socket has not been polled yet.
-            let resumed = paused && !self.is_paused();
+            // If a pause ended or reading ahead began in this pass, the socket is not polled yet.
+            let resumed = paused && (!self.is_paused() || self.read_ahead_limit() > read_ahead);
             if !(read || written || resumed) {
                 return self.arm_timer(cx);
             }
@@ -307,18 +307,23 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         Ok(())
     }
 
+    /// Returns how many bytes may be buffered during a pause. A withheld acknowledgement causes a
+    /// long one, and a shard reads ahead meanwhile so that it notices the loss of the front end.
+    fn read_ahead_limit(&self) -> usize {
+        let reads_ahead = self.withheld_since.is_some() && self.server.router.is_sharded();
+        match reads_ahead && !self.is_over_budget {
+            true => MAX_READ_BYTES,
+            false => 0,
+        }
+    }
+
     /// Decodes buffered packets, reading once first if there are none. Returns whether it made
     /// progress.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         let _was_drained = std::mem::take(&mut self.is_input_drained);
         if self.is_paused() {
-            // A withheld acknowledgement causes a long pause. A shard reads ahead meanwhile, so
-            // that it notices the loss of the front end.
-            #[cfg(feature = "cluster")]
-            while self.withheld_since.is_some()
-                && self.server.router.is_sharded()
-                && self.read.bytes.len() < super::read::MAX_READ_BYTES
-                && let Poll::Ready(read) = self.read.poll_fill(&mut self.stream, cx)
+            let limit = self.read_ahead_limit();
+            while let Poll::Ready(read) = self.read.poll_fill_to(limit, &mut self.stream, cx)
                 && read.map_err(|_| CloseReason::LOST)? > 0
             {
                 self.has_buffered_input = true;
