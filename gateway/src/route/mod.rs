@@ -54,8 +54,8 @@ const MAX_REPLAYS: usize = 16;
 #[derive(Debug)]
 pub struct RouteShared {
     pub(crate) engine: Engine,
-    /// The name under which the route stores its messages. A forwarded route stores none, and this
-    /// only identifies its engine.
+    /// The name under which the route stores its messages. A forwarded route or a request route
+    /// stores none, and this only identifies its engine.
     spool_name: RouteId,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,

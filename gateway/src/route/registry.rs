@@ -298,12 +298,12 @@ impl RouteRegistry {
             spool_names: self.spool_names(config),
             ..RouteSet::default()
         };
-        let mut forwarding_names = self.forwarding_names(config);
+        let mut engine_names = self.engine_names(config, &table);
         for route in &config.routes {
             let id = &route.route.id;
             let unchanged = active.get(id).filter(|_| !rebuilt_routes.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
-            let spool_name = forwarding_names.remove(id);
+            let spool_name = engine_names.remove(id);
             let spool_name = spool_name.unwrap_or_else(|| table.spool_name(id));
             let new_handle = || self.new_handle(route, spool_name);
             let handle = unchanged.cloned().unwrap_or_else(new_handle);

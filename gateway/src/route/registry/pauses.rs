@@ -3,26 +3,56 @@
 //! A pause follows a route that is renamed, and ends when the route is removed. In a cluster, the
 //! pauses are a row of the shard's store, so that they hold when the shard moves.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
 
-use super::renames::hash_ends;
+use super::renames::RouteIdentity;
 use super::{RouteRegistry, RouteSet};
 use crate::config::{Config, RouteConfig};
 
-/// The key of the row, whose value is [`Pauses::routes`] as JSON.
+/// The key of the row, whose value is [`Pauses::row`] as JSON.
 const KEY: Bytes = Bytes::from_static(b"!paused");
 
 #[derive(Debug, Default)]
 pub(super) struct Pauses {
-    /// The names of the paused routes, each with the hash of its source and destination.
-    routes: BTreeMap<String, [u8; 16]>,
+    /// All routes of the latest configuration, each with its name.
+    routes: Vec<(RouteIdentity, String)>,
+    /// The names of the paused routes.
+    paused: HashSet<String>,
     /// Whether the row has been read, which happens only in a cluster.
     is_stored: bool,
+}
+
+impl Pauses {
+    /// Returns the paused routes.
+    fn row(&self) -> Vec<(RouteIdentity, String)> {
+        let routes = self.routes.iter();
+        let paused = routes.filter(|(_, name)| self.paused.contains(name));
+        paused.cloned().collect()
+    }
+
+    /// Switches to the routes of `config`, and returns the names that were paused before.
+    fn carry(&mut self, config: &Config) -> HashSet<String> {
+        let routes = config.routes.iter().chain(&config.disabled_routes);
+        let entry = |route: &RouteConfig| (RouteIdentity::of(route), route.route.id.to_string());
+        let before = std::mem::replace(&mut self.routes, routes.map(entry).collect());
+        let identities = Vec::from_iter(self.routes.iter().map(|(identity, _)| *identity));
+        let old_names = RouteIdentity::pair(&identities, before);
+        let was_paused = std::mem::take(&mut self.paused);
+        for ((_, name), old_name) in self.routes.iter().zip(&old_names) {
+            let is_paused = match old_name {
+                Some(old_name) => was_paused.contains(old_name),
+                // A route that changes between requests and one-way messages has no counterpart.
+                None => was_paused.contains(name) && !old_names.contains(&Some(name.clone())),
+            };
+            self.paused.extend(is_paused.then(|| name.clone()));
+        }
+        was_paused
+    }
 }
 
 impl RouteRegistry {
@@ -34,8 +64,8 @@ impl RouteRegistry {
     ) -> Result<(), StoreError> {
         let (mut pauses, name) = (self.pauses.lock().await, route.route.id.to_string());
         match paused {
-            true => pauses.routes.insert(name, hash_ends(route)),
-            false => pauses.routes.remove(&name),
+            true => pauses.paused.insert(name),
+            false => pauses.paused.remove(&name),
         };
         self.store_pauses(&pauses).await
     }
@@ -44,7 +74,7 @@ impl RouteRegistry {
         let Some(store) = self.process.store.as_ref().filter(|_| pauses.is_stored) else {
             return Ok(());
         };
-        let row = serde_json::to_vec(&pauses.routes).expect("the keys are strings");
+        let row = serde_json::to_vec(&pauses.row()).expect("the row has no maps");
         let batch = Batch::new().put(KEY, row).with_reserve();
         store.batch(batch).await?.await
     }
@@ -60,26 +90,19 @@ impl RouteRegistry {
             && let Ok(Some(row)) = store.get(KEY).await
         {
             pauses.routes = serde_json::from_slice(&row).unwrap_or_default();
+            pauses.paused = pauses.routes.iter().map(|(_, name)| name.clone()).collect();
         }
-        let configured = || config.routes.iter().chain(&config.disabled_routes);
-        let mut removed = pauses.routes.clone();
-        removed.retain(|name, _| configured().all(|route| route.route.id.as_str() != name));
-        let is_paused = |route: &&RouteConfig| {
-            let is_new = active.get(&route.route.id).is_none();
-            pauses.routes.contains_key(route.route.id.as_str())
-                || is_new && removed.values().any(|ends| *ends == hash_ends(route))
-        };
-        let entry = |route: &RouteConfig| (route.route.id.to_string(), hash_ends(route));
-        let routes = BTreeMap::from_iter(configured().filter(is_paused).map(entry));
+        let (row, was_paused) = (pauses.row(), pauses.carry(config));
         for route in next.local() {
-            let old = active.get(route.id());
-            let is_paused = routes.contains_key(route.id().as_str());
-            if old.is_none_or(|old| !Arc::ptr_eq(old.shared(), route.shared())) {
+            let (old, name) = (active.get(route.id()), route.id().as_str());
+            let is_paused = pauses.paused.contains(name);
+            if is_paused != was_paused.contains(name)
+                || old.is_none_or(|old| !Arc::ptr_eq(old.shared(), route.shared()))
+            {
                 route.engine().set_paused(is_paused);
             }
         }
-        if pauses.routes != routes {
-            pauses.routes = routes;
+        if pauses.row() != row {
             // After a failure, the next owner derives the same pauses from the old row.
             drop(self.store_pauses(&pauses).await);
         }

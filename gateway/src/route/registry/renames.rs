@@ -1,5 +1,5 @@
 //! Hands the spool and dead letters of a renamed route to the route with the new name, and
-//! recognizes the routes that a shard forwards after a rename.
+//! recognizes the routes without a spool after a rename.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -48,30 +48,41 @@ impl RouteIdentity {
 }
 
 impl RouteRegistry {
-    /// Returns the name of the engine of each forwarded route of `config`. A renamed route keeps its
-    /// engine, and so its messages and their order.
-    pub(super) fn forwarding_names(&self, config: &Config) -> HashMap<RouteId, RouteId> {
+    /// Returns the name of the engine of each route of `config` that has no spool. A renamed
+    /// forwarded route keeps its engine, and so its messages and their order. A renamed request
+    /// route gets a new one, and the old one finishes its requests.
+    pub(super) fn engine_names(
+        &self,
+        config: &Config,
+        table: &RouteSet,
+    ) -> HashMap<RouteId, RouteId> {
         let mut names = HashMap::new();
-        if !config.routes.iter().any(|route| route.is_forwarded) {
+        if config.routes.iter().all(has_spool) {
             return names;
         }
         let running = self.running();
-        let engines = running.iter().map(|route| {
-            let name = route.config().is_forwarded.then_some(route.spool_name());
-            (RouteIdentity::of(route.config()), name)
-        });
-        let engines = Vec::from_iter(engines);
-        let taken = HashSet::<_>::from_iter(engines.iter().filter_map(|(_, name)| *name));
-        let routes = Vec::from_iter(config.routes.iter().map(RouteIdentity::of));
-        let pairs = config
-            .routes
+        let taken = running.iter().filter(|route| !has_spool(route.config()));
+        let taken = HashSet::<_>::from_iter(taken.map(|route| route.spool_name()));
+        let engines = running
             .iter()
-            .zip(RouteIdentity::pair(&routes, engines));
-        for (route, kept) in pairs.filter(|(route, _)| route.is_forwarded) {
-            let id = &route.route.id;
-            let mut unused = (0..=taken.len()).map(|n| RouteId::new(&format!("{id}~{n}")));
-            let unused = || unused.find(|name| !taken.contains(name));
-            let name = kept.flatten().cloned().or_else(unused);
+            .map(|route| (RouteIdentity::of(route.config()), route));
+        let routes = Vec::from_iter(config.routes.iter().map(RouteIdentity::of));
+        let pairs = RouteIdentity::pair(&routes, engines.collect());
+        let pairs = config.routes.iter().zip(pairs);
+        for (route, old) in pairs.filter(|(route, _)| !has_spool(route)) {
+            let (id, is_forwarded) = (&route.route.id, route.is_forwarded);
+            let kept = old.filter(|old| {
+                old.config().is_forwarded == is_forwarded && (is_forwarded || old.id() == id)
+            });
+            let plain = (!is_forwarded).then(|| table.spool_name(id));
+            let numbered = (0..=taken.len()).map(|n| RouteId::new(&format!("{id}~{n}")));
+            let unused = || {
+                plain
+                    .into_iter()
+                    .chain(numbered)
+                    .find(|name| !taken.contains(name))
+            };
+            let name = kept.map(|old| old.spool_name().clone()).or_else(unused);
             names.extend(name.map(|name| (id.clone(), name)));
         }
         names
@@ -128,9 +139,13 @@ impl RouteRegistry {
     }
 }
 
+fn has_spool(config: &RouteConfig) -> bool {
+    !config.is_forwarded && !config.route.is_request
+}
+
 /// Returns `None` if the route has no spool on this shard.
 fn digest(config: &RouteConfig) -> Option<RouteDigest> {
-    if config.is_forwarded || config.route.is_request {
+    if !has_spool(config) {
         return None;
     }
     let (ends, keys) = (hash_ends(config), definition(config).to_string());
@@ -150,7 +165,7 @@ fn definition(config: &RouteConfig) -> serde_json::Value {
 }
 
 /// Hashes the tenant, the source and the destination of a route.
-pub(super) fn hash_ends(config: &RouteConfig) -> [u8; 16] {
+fn hash_ends(config: &RouteConfig) -> [u8; 16] {
     let (tenant, keys) = (config.route.tenant.as_deref(), definition(config));
     let [from, to] = ["from", "to"].map(|end| keys[end].to_string());
     key_hash(&[tenant.unwrap_or_default(), &from, &to].map(str::as_bytes))

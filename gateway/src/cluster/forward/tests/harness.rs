@@ -133,8 +133,10 @@ impl TestShard {
         let key = Fingerprint::of_spki(&[1]);
         let state = GatewayState::new("test".into(), key, MetricsScope::default());
         let persistence = Persistence::load(disk.store(), CancellationToken::new());
+        let mut process = shard_process(Some(network), shard);
+        process.store = Some(disk.store());
         let cx = TopologyContext {
-            process: Arc::new(shard_process(Some(network), shard)),
+            process: Arc::new(process),
             state: Arc::clone(&state),
             persistence: Some(Arc::new(persistence.await.unwrap())),
             tracer: Arc::default(),

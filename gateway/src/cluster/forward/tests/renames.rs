@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use weida_bridge::{AckAction, SourceHandle};
+use weida_bridge::cluster::Shard;
+use weida_bridge::{AckAction, ConnectionState, SourceHandle};
 
 use super::SMALL;
 use super::harness::{Link, SECOND, TestShard, acks, at_most_once, deliver, message, routes};
+use crate::storage::tests::FaultyStore;
 
 /// The name and the topic of each route.
 type Routes<'a> = &'a [(&'a str, &'a str)];
@@ -195,4 +197,57 @@ async fn edit_does_not_wait_for_the_messages_in_flight() {
         let delivered = deliver(&mut cluster.shards[0].sink()).await;
         assert_eq!(delivered, Vec::from_iter(0..9));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_follows_its_route_when_names_change() {
+    for (next, expected) in [
+        ([("b", "x"), ("a", "y")], [true, false]),
+        ([("c", "x"), ("a", "z")], [true, false]),
+        ([("a", "y"), ("c", "z")], [false, false]),
+        ([("a", "z"), ("b", "y")], [true, false]),
+        ([("a", "z"), ("b", "x")], [false, true]),
+    ] {
+        let mut cluster = Shards::start(&[("a", "x"), ("b", "y")], "", false).await;
+        let (route, registry) = (cluster.shards[0].route(), cluster.shards[0].registry());
+        route.engine().set_paused(true);
+        registry.save_pause(route.config(), true).await.unwrap();
+        cluster.reload(0, &next).await;
+        sleep(SECOND * 60).await;
+        let is_paused = |index| cluster.shards[0].route_at(index).engine().is_paused();
+        assert_eq!([0, 1].map(is_paused), expected, "{next:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_request_keeps_its_responder_when_routes_swap_names() {
+    let mut cluster = Shards::start(&[("a", "x"), ("b", "y")], "timeout = '1m'", true).await;
+    for names in [[("b", "x"), ("a", "y")], [("a", "x"), ("b", "y")]] {
+        let (route, mut source) = (cluster.shards[0].route(), cluster.shards[0].source());
+        source.push(Some(1), message("c", 1));
+        assert_eq!(acks(&mut source).await, []);
+        cluster.reload(0, &names).await;
+        assert_eq!(deliver(&mut cluster.shards[0].sink_at(1)).await, [0; 0]);
+        let mut responder = route.ends().sink().unwrap();
+        responder.set_state(ConnectionState::Connected);
+        assert_eq!(deliver(&mut responder).await, [1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_pause_follows_its_route_at_the_next_owner() {
+    let disk = FaultyStore::new();
+    let start = async |epoch, names: Routes<'_>| {
+        let mut config = routes(names, "", false);
+        Arc::make_mut(&mut config.settings).cluster_lease = Some(SECOND);
+        TestShard::start_with(&Link::new(), Shard { index: 0, epoch }, config, &disk).await
+    };
+    let shard = start(1, &[("a", "x"), ("b", "y")]).await;
+    let (route, registry) = (shard.route(), shard.registry());
+    registry.save_pause(route.config(), true).await.unwrap();
+    drop(shard);
+    let shard = start(2, &[("b", "x"), ("a", "y")]).await;
+    sleep(SECOND * 60).await;
+    let is_paused = |index| shard.route_at(index).engine().is_paused();
+    assert_eq!([0, 1].map(is_paused), [true, false]);
 }
