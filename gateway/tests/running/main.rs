@@ -9,6 +9,7 @@ mod http;
 mod logs;
 mod operators;
 mod queues;
+mod renames;
 mod reserved;
 mod secrets;
 #[cfg(not(feature = "cluster"))]

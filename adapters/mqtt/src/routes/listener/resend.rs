@@ -65,7 +65,8 @@ impl RetainedResenders {
                 continue;
             }
             let running = previous.remove(&route.id);
-            let running = running.filter(|(running, _)| running.config == source.config);
+            let running =
+                running.filter(|(old, _)| old.has_engine_of(source) && old.config == source.config);
             let entry = running.unwrap_or_else(|| {
                 let stop = stop.child_token();
                 let resender = Resender {

@@ -46,6 +46,14 @@ pub(crate) struct RouteSource {
     pub(crate) stats: Arc<RouteStats>,
 }
 
+impl RouteSource {
+    /// Returns whether both feed the same engine. Names do not tell: a renamed route may keep its
+    /// engine, and another route may have taken its name.
+    pub(super) fn has_engine_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.stats, &other.stats)
+    }
+}
+
 /// The routes that start at one listener.
 #[derive(Debug)]
 pub(crate) struct IngressRoutes {

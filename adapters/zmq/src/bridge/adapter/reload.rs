@@ -98,7 +98,14 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         };
         let routes = socket_routes(plan.next);
         let gate = Arc::clone(&socket_context.gate);
-        let routes: Box<dyn PreparedReload> = if routes == socket_routes(plan.current) {
+        // A route gets another engine if its name passes to another route, for example.
+        let current = Arc::clone(&socket_context.component_context.lock().routes);
+        let keeps_engine = |id| Arc::ptr_eq(&current.stats(id), &cx.routes.stats(id));
+        let keeps_sources = routes.sources.iter().all(|end| keeps_engine(&end.route.id));
+        // Only a socket without sinks can take all of its handles again.
+        let keeps_forwarder =
+            routes == socket_routes(plan.current) && (keeps_sources || !routes.sinks.is_empty());
+        let routes: Box<dyn PreparedReload> = if keeps_forwarder {
             Box::new(Reattach::new(socket_context, &routes, cx)?)
         } else {
             let (forwarder, route_handles) = Forwarder::new(&socket_context, &routes, &cx)?;
@@ -184,7 +191,7 @@ impl PreparedReload for ReplaceAccess {
     }
 }
 
-/// Replaces the routes of a PULL or PUSH socket.
+/// Replaces the routes of a PULL or PUSH socket, or the engines that any socket feeds.
 struct ReplaceRoutes {
     socket_context: Arc<SocketContext>,
     next_forwarder: Arc<NextForwarder>,

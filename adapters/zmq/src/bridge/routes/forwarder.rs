@@ -135,28 +135,36 @@ impl Forwarder {
                 _ = &mut running => return,
             };
             replaced.cancel();
-            if let (Some(previous), Self::Push(forwarder)) = (running.await, &mut self) {
-                forwarder.take_over(previous);
+            match (running.await, &mut self) {
+                (Some(Self::Push(previous)), Self::Push(next)) => next.take_over(*previous),
+                // A SUB socket with other prefixes is restarted instead.
+                (Some(Self::Sub(previous)), Self::Sub(next)) => {
+                    next.subscriptions = previous.subscriptions;
+                }
+                _ => {}
             }
         }
     }
 
-    /// Runs until a reload or `shutdown` cancels `stop`. A PUSH forwarder is returned so that its
-    /// successor can take over its state.
+    /// Runs until a reload or `shutdown` cancels `stop`. A PUSH or SUB forwarder is returned so
+    /// that its successor can take over its state.
     async fn run(
         self,
         stop: CancellationToken,
         shutdown: &CancellationToken,
         drain_deadline: impl Fn() -> Instant + Send + Sync + 'static,
-    ) -> Option<PushSink> {
+    ) -> Option<Self> {
         match self {
             Self::Idle => stop.cancelled().await,
-            Self::Sub(forwarder) => forwarder.run(stop).await,
+            Self::Sub(mut forwarder) => {
+                forwarder.run(stop).await;
+                return Some(Self::Sub(forwarder));
+            }
             Self::Pub(forwarder) => forwarder.run(stop).await,
             Self::Pull(forwarder) => forwarder.run(stop, shutdown).await,
             Self::Push(mut forwarder) => {
                 forwarder.run(stop).await;
-                return Some(*forwarder);
+                return Some(Self::Push(forwarder));
             }
             Self::Duplex(forwarder) => forwarder.run(stop, shutdown).await,
             Self::Router(forwarder) => forwarder.run(stop, drain_deadline).await,

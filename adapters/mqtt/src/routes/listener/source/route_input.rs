@@ -101,16 +101,11 @@ impl RouteInput {
     /// Switches to a new configuration. While this input has a backlog, new messages keep using it
     /// so that they stay in order.
     pub(super) fn reload(&mut self, routes: &[Arc<RouteSource>]) {
-        // A renamed route may keep its engine, and another route may have taken its name.
-        let old = &self.source;
-        let same_engine = |new: &Arc<RouteSource>| Arc::ptr_eq(&new.stats, &old.stats);
-        let same_source = |new: &Arc<RouteSource>| {
-            new.config.route.id == old.config.route.id && new.config.filters == old.config.filters
-        };
         let keeps_order = self.index.is_some() && self.handle.backlog() > 0;
         let routes = if keeps_order { routes } else { &[] };
-        let index = routes.iter().position(same_engine);
-        self.index = index.or_else(|| routes.iter().position(same_source));
+        self.index = routes
+            .iter()
+            .position(|new| new.has_engine_of(&self.source));
         if let Some(index) = self.index {
             self.source = Arc::clone(&routes[index]);
         }

@@ -62,7 +62,7 @@ impl SubSource {
         }
     }
 
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(&mut self, stop: CancellationToken) {
         let socket_context = Arc::clone(&self.socket_context);
         let on_demand = self.inputs.iter().any(|input| input.config.on_demand);
         let mut demand_checks = demand_interval();
