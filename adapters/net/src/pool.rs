@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weida_bridge::Reconnect;
+use weida_bridge::adapter::status::BrokerStatus;
 
 use crate::retry_delay::RetryDelays;
 use crate::{BrokerUrl, Disconnect, Retry};
@@ -22,6 +23,9 @@ const AVOID_FOR: Duration = Duration::from_secs(120);
 /// While the broker is unreachable or rejects the login, only one of the connections that share a
 /// pool dials, and the others report its result. A hundred routes therefore cause no more attempts
 /// than one.
+///
+/// A broker may have several pools, and a reload may replace them. They agree on one server by
+/// following [`BrokerStatus::preferred_address`].
 #[derive(Debug, Clone)]
 pub struct ServerPool {
     state: Arc<watch::Sender<PoolState>>,
@@ -31,6 +35,8 @@ pub struct ServerPool {
 struct PoolState {
     servers: Vec<Server>,
     current: usize,
+    /// The broker's preferred address when the pool last read it.
+    preferred: Option<String>,
     redirect: Option<Redirect>,
     /// Whether the last attempt succeeded, so that all connections may dial at once.
     is_reachable: bool,
@@ -183,7 +189,7 @@ impl ServerPool {
     }
 
     /// Waits until the caller may dial, or until another connection's attempt fails. Cancel safe.
-    pub(crate) async fn wait_to_dial(&self) -> DialPermission {
+    pub(crate) async fn wait_to_dial(&self, broker: &BrokerStatus) -> DialPermission {
         let mut changes = self.state.subscribe();
         let first_generation = changes.borrow().generation;
         loop {
@@ -193,6 +199,7 @@ impl ServerPool {
                 let is_due = due_at <= Instant::now();
                 if is_due && (state.is_reachable || !state.is_probing) {
                     state.is_probing |= !state.is_reachable;
+                    state.follow(broker.preferred_address());
                     permission = Some(DialPermission::Dial(Attempt {
                         pool: self.clone(),
                         url: state.select_server(),
@@ -220,8 +227,10 @@ impl ServerPool {
 }
 
 impl Attempt {
-    pub(crate) fn record_success(self) {
+    /// Records a success, which `broker` must already show.
+    pub(crate) fn record_success(self, broker: &BrokerStatus) {
         self.pool.state.send_modify(|state| {
+            state.preferred = broker.preferred_address();
             state.is_reachable = true;
             state.retry_at = Instant::now();
             state.start_pass();
@@ -283,6 +292,7 @@ impl PoolState {
         Self {
             servers: urls.into_iter().map(Server::new).collect(),
             current: 0,
+            preferred: None,
             redirect: None,
             is_reachable: false,
             is_probing: false,
@@ -295,6 +305,17 @@ impl PoolState {
 
     fn position(&self, url: &BrokerUrl) -> Option<usize> {
         self.servers.iter().position(|server| server.url == *url)
+    }
+
+    /// Moves to the broker's preferred address if that has changed. Following it only once lets the
+    /// pool move on when the address fails.
+    fn follow(&mut self, preferred: Option<String>) {
+        if preferred != self.preferred {
+            let mut addresses = self.servers.iter().map(|server| server.url.to_string());
+            let index = addresses.position(|address| Some(address) == preferred);
+            self.current = index.unwrap_or(self.current);
+            self.preferred = preferred;
+        }
     }
 
     fn start_pass(&mut self) {

@@ -103,11 +103,12 @@ pub async fn keep_connected<C: Connector>(
                 (failure, retry_in)
             }
             Some(Ok(connection)) => {
-                attempt.record_success();
                 let (opened, version) = (Instant::now(), connector.version(&connection));
                 info!(addr = %url, version, "connected");
                 status.set_address(url.to_string());
+                status.set_has_alternatives(pool.urls().len() > 1);
                 status.set_connected(version);
+                attempt.record_success(status.broker());
                 let context = OpenConnection {
                     url: &url,
                     status: &status,
@@ -170,7 +171,7 @@ async fn wait_for_attempt<C: Connector>(
             if let Some(deadline) = not_before {
                 sleep_until(deadline).await;
             }
-            pool.wait_to_dial().await
+            pool.wait_to_dial(status.broker()).await
         };
         let permission = tokio::select! {
             biased;

@@ -142,6 +142,31 @@ async fn requested_reconnect_returns_to_the_working_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pool_follows_another_connection_of_its_broker() {
+    let pool = pool(&["a", "b", "c"]);
+    let attempts = attempts(&pool, 1, async |status| {
+        sleep_millis(10).await;
+        let other = status.connection();
+        other.set_address(url("b").to_string());
+        other.set_has_alternatives(true);
+        other.set_connected(None);
+        sleep_millis(200).await;
+    });
+    let expected = ["a@0", "b@0", "c@0", "b@200", "c@200", "a@200"];
+    assert_eq!(attempts.await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preferred_address_that_is_not_configured_is_ignored() {
+    let pool = pool(&["a", "b"]);
+    let attempts = attempts(&pool, 1, async |status| {
+        status.restore_preferred_address(url("up").to_string());
+        sleep_millis(300).await;
+    });
+    assert_eq!(attempts.await, ["a@0", "b@0", "a@200", "b@200"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn short_connections_back_off() {
     let attempts = attempts(&pool(&["flapping"]), 1, async |_| sleep_millis(700).await).await;
     assert_eq!(attempts, ["flapping@0", "flapping@200", "flapping@600"]);

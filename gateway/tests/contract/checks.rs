@@ -8,6 +8,7 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::task::JoinSet;
 use weida_bridge::metrics::RouteState;
+use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{TestCa, TestCert, free_address};
 
 use crate::gateway::{Gateway, write_private};
@@ -301,6 +302,40 @@ pub(crate) async fn failover_if_connections_end(peer: &dyn Peer) {
     let first = Server::start(peer).await;
     first.script.greet_with(Login::HangUp);
     fails_over_from(peer, first.address).await;
+}
+
+/// Returns two servers, and a gateway that chose the second one while the first was down.
+async fn start_at_second_address(peer: &dyn Peer) -> (Server, Server, Gateway) {
+    let (first, second) = (free_address(), Server::start(peer).await);
+    let mut gateway = Gateway::start(peer, &[first.to_string(), second.address.to_string()]).await;
+    gateway.send(&["c1"]);
+    second.expect(&gateway, &["c1"], 0).await;
+    let first = Server::start_at(peer, first, Script::default()).await;
+    (first, second, gateway)
+}
+
+/// The reload adds a route and changes the broker, so that it opens new connections.
+pub(crate) async fn reload_keeps_the_address(peer: &dyn Peer) {
+    let (first, second, mut gateway) = start_at_second_address(peer).await;
+    let config = gateway.config().replace("max = '50ms'", "max = '60ms'");
+    let keys = peer.route_keys(&peer.url(&second.address.to_string(), false));
+    gateway.set_config(&format!(
+        "{config}
+        [[route]]
+        name = 'second'
+        from = {{ listener = 'devices', topic = 'second' }}
+        {keys}"
+    ));
+    let result = gateway.reload().await;
+    assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+    gateway.send(&MESSAGES);
+    second.expect(&gateway, &MESSAGES, 0).await;
+    let is_only_address = || {
+        let shown = gateway.state.brokers().remove(0).address;
+        shown.is_some_and(|shown| !shown.contains(&first.address.to_string()))
+    };
+    gateway.wait_for("one address", is_only_address).await;
+    assert_eq!(first.accepted(), [""; 0]);
 }
 
 /// The host name moves to another server, while the old one still answers that it is unavailable.

@@ -31,6 +31,7 @@ macro_rules! contract {
 }
 
 const NO_ACKS: &str = "ZeroMQ does not acknowledge or refuse messages";
+const ALL_URLS: &str = "ZeroMQ connects to all addresses at once";
 const ONE_URL: &str = "a route names one weida peer";
 const NO_LOGIN: &str = "a weida peer knows the gateway by its key, and has no login to refuse";
 
@@ -77,6 +78,10 @@ contract! {
     }.
     failover_if_connections_end: mqtt, amqp091, amqp10, nats, kafka, http; except {
         zmq: "a PUSH socket sends to every peer that has accepted it",
+        weida: crate::ONE_URL,
+    }.
+    reload_keeps_the_address: mqtt, amqp091, amqp10, nats, kafka, http; except {
+        zmq: crate::ALL_URLS,
         weida: crate::ONE_URL,
     }.
     renames_leak_nothing: mqtt, amqp091, amqp10, nats, kafka, http, zmq, weida.

@@ -94,6 +94,8 @@ struct Connections {
     entries: Slab<Entry>,
     /// When the last connection was unregistered.
     empty_since: Instant,
+    /// See [`BrokerStatus::preferred_address`].
+    preferred_address: Option<String>,
 }
 
 #[derive(Debug)]
@@ -103,6 +105,8 @@ struct Entry {
     since: Instant,
     version: Option<String>,
     address: Option<String>,
+    /// Whether `address` is one of several that the connection could have chosen.
+    has_alternatives: bool,
     reconnect: watch::Sender<bool>,
 }
 
@@ -123,6 +127,7 @@ impl BrokerStatus {
                 connections: Mutex::new(Connections {
                     entries: Slab::new(),
                     empty_since: Instant::now(),
+                    preferred_address: None,
                 }),
                 scope: scope.clone(),
                 up: scope.gauge(&metrics::BROKER_UP),
@@ -148,6 +153,7 @@ impl BrokerStatus {
             since: Instant::now(),
             version: None,
             address: None,
+            has_alternatives: false,
             reconnect: reconnect.clone(),
         };
         ConnectionStatus {
@@ -174,6 +180,20 @@ impl BrokerStatus {
             in_flight: shared.in_flight.get().try_into().unwrap_or(0),
             rtt: rtt.map(Duration::from_secs_f64),
         }
+    }
+
+    /// Returns the address that new connections should try first, if the broker has several.
+    ///
+    /// This is the address of the open connections, or of the last one. It does not change while a
+    /// connection to it is open.
+    #[must_use]
+    pub fn preferred_address(&self) -> Option<String> {
+        self.shared.connections.lock().preferred_address.clone()
+    }
+
+    /// Restores the [preferred address](Self::preferred_address) of an earlier run.
+    pub fn restore_preferred_address(&self, address: String) {
+        self.update(|connections| connections.preferred_address = Some(address));
     }
 
     /// Asks every connection to close and to reconnect without delay.
@@ -223,6 +243,7 @@ impl BrokerStatus {
     fn update<T>(&self, change: impl FnOnce(&mut Connections) -> T) -> T {
         let mut connections = self.shared.connections.lock();
         let result = change(&mut connections);
+        connections.update_preferred_address();
         let is_up = connections
             .worst()
             .is_some_and(|entry| entry.state.is_connected());
@@ -238,9 +259,22 @@ impl Default for BrokerStatus {
 }
 
 impl Connections {
-    fn addresses(&self) -> Option<String> {
+    fn open(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        let open = entries.filter(|entry| entry.state.is_connected());
+        entries.filter(|entry| entry.state.is_connected())
+    }
+
+    fn update_preferred_address(&mut self) {
+        let is_preferred = |entry: &&Entry| entry.address == self.preferred_address;
+        let entry = self.open().find(is_preferred);
+        if let Some(entry) = entry.or_else(|| self.open().next()) {
+            let address = entry.address.as_ref().filter(|_| entry.has_alternatives);
+            self.preferred_address = address.cloned();
+        }
+    }
+
+    fn addresses(&self) -> Option<String> {
+        let open = self.open();
         let addresses: BTreeSet<_> = open.filter_map(|entry| entry.address.as_deref()).collect();
         (!addresses.is_empty()).then(|| Vec::from_iter(addresses).join(", "))
     }
@@ -278,6 +312,12 @@ impl ConnectionStatus {
     /// Sets the address to show while the connection is open.
     pub fn set_address(&self, address: String) {
         self.broker.shared.connections.lock().entries[self.key].address = Some(address);
+    }
+
+    /// Sets whether the connection chose its address among several. Only such an address becomes
+    /// the [preferred](BrokerStatus::preferred_address) one.
+    pub fn set_has_alternatives(&self, has_alternatives: bool) {
+        self.broker.shared.connections.lock().entries[self.key].has_alternatives = has_alternatives;
     }
 
     /// Sets the state and its reason.
@@ -338,6 +378,25 @@ mod tests {
             (BrokerState::Running, 1)
         );
         assert_eq!(scope.value(&metrics::BROKER_UP, &[]), Some(1.0));
+    }
+
+    #[test]
+    fn preferred_address_changes_once_no_connection_uses_it() {
+        let status = BrokerStatus::default();
+        let connect = |address: &str, has_alternatives| {
+            let connection = status.connection();
+            connection.set_address(address.to_owned());
+            connection.set_has_alternatives(has_alternatives);
+            connection.set_connected(None);
+            connection
+        };
+        let (first, second) = (connect("a", true), connect("b", true));
+        assert_eq!(status.preferred_address().as_deref(), Some("a"));
+        drop(first);
+        drop(second);
+        assert_eq!(status.preferred_address().as_deref(), Some("b"));
+        drop(connect("c", false));
+        assert_eq!(status.preferred_address(), None);
     }
 
     #[test]
