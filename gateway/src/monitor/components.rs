@@ -1,6 +1,7 @@
 //! The running listeners and broker connections, as the admin API and the readiness checks see
 //! them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -149,6 +150,16 @@ impl GatewayState {
         let mut brokers: Vec<_> = brokers.map(view).collect();
         brokers.sort_by_key(|broker| configured.position(RoleKind::Broker, &broker.name));
         brokers
+    }
+
+    /// Returns the [preferred address](BrokerStatus::preferred_address) of each broker that has one.
+    pub(crate) fn preferred_addresses(&self) -> BTreeMap<String, String> {
+        let components = self.components();
+        let brokers = components.iter().filter(|component| component.is_broker());
+        let addresses = brokers.filter_map(|broker| {
+            Some((broker.name.to_string(), broker.status.preferred_address()?))
+        });
+        addresses.collect()
     }
 
     /// Makes a broker reconnect. Returns whether the broker exists.

@@ -14,6 +14,7 @@ use super::{RunError, fatal};
 use crate::config::Config;
 use crate::monitor::GatewayState;
 use crate::storage::Storage;
+use crate::storage::addresses::{self, BrokerAddresses};
 use crate::telemetry::traces::Tracer;
 use crate::topology::{Topology, TopologyContext};
 
@@ -65,6 +66,7 @@ impl Resources {
         process
             .shared::<OnceLock<Identity>>()
             .get_or_init(|| self.identity.clone());
+        let (store, state) = (process.store.clone(), Arc::clone(&parts.state));
         let cx = TopologyContext {
             process,
             state: parts.state,
@@ -91,6 +93,11 @@ impl Resources {
                 "failed to delete the replay history of removed routes"
             );
         }
+        let mut stored_addresses = BrokerAddresses::new();
+        if let Some(store) = &store {
+            stored_addresses = addresses::load(&**store).await;
+            prepared.restore_addresses(&stored_addresses);
+        }
         match tolerates_failures {
             true => prepared.open_available().await,
             false => prepared.open().await?,
@@ -100,6 +107,12 @@ impl Resources {
             persistence.log_orphans(&config.disabled_routes);
             topology.spawn_until_drain(|stop| async move {
                 let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
+            });
+        }
+        if let Some(store) = store {
+            topology.spawn_until_drain(|stop| async move {
+                let current = || state.preferred_addresses();
+                addresses::track(&*store, stored_addresses, current, stop).await;
             });
         }
         Ok(topology)

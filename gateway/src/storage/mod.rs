@@ -2,6 +2,7 @@
 //!
 //! They are rows of a [`Store`](weida_bridge::Store), which [`log`] implements with `weida-store`.
 
+pub(crate) mod addresses;
 mod clock;
 mod dead_letter;
 mod history;

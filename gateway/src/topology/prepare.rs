@@ -23,6 +23,7 @@ use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name, own_credentials};
 use crate::config::{CANNOT_APPLY_CODE, Config};
 use crate::route::registry::{RouteRegistry, RouteSet};
+use crate::storage::addresses::BrokerAddresses;
 
 /// Prepares the configuration that replaces the active one.
 pub struct ReloadPlanner {
@@ -282,6 +283,17 @@ impl PreparedTopology {
     /// Returns whether committing would start a component.
     pub(crate) const fn starts_components(&self) -> bool {
         !self.tasks.is_empty()
+    }
+
+    /// Lets each broker start at the address that it used in the last run.
+    pub(crate) fn restore_addresses(&self, addresses: &BrokerAddresses) {
+        for component in &self.components {
+            if component.spec.adapter.role == RoleKind::Broker
+                && let Some(address) = addresses.get(component.spec.name())
+            {
+                component.status.restore_preferred_address(address.clone());
+            }
+        }
     }
 
     /// Opens the components before the commit. Only for startup, where no component has to wait for

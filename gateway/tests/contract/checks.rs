@@ -338,6 +338,14 @@ pub(crate) async fn reload_keeps_the_address(peer: &dyn Peer) {
     assert_eq!(first.accepted(), [""; 0]);
 }
 
+pub(crate) async fn restart_keeps_the_address(peer: &dyn Peer) {
+    let (first, second, gateway) = start_at_second_address(peer).await;
+    let mut gateway = gateway.restart().await;
+    gateway.send(&MESSAGES);
+    second.expect(&gateway, &MESSAGES, 0).await;
+    assert_eq!(first.accepted(), [""; 0]);
+}
+
 /// The host name moves to another server, while the old one still answers that it is unavailable.
 pub(crate) async fn dns_change(peer: &dyn Peer) {
     let (old, new) = (Server::start(peer).await, Server::start(peer).await);

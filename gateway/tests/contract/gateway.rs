@@ -29,7 +29,8 @@ pub(crate) struct Gateway {
     pub(crate) state: Arc<GatewayState>,
     route: Arc<RouteHandle>,
     source: SourceHandle,
-    _task: JoinSet<ExitReport>,
+    stop: CancellationToken,
+    task: JoinSet<ExitReport>,
     pub(crate) folder: TempDir,
 }
 
@@ -84,6 +85,20 @@ impl Gateway {
         );
         write_private(folder.path(), "password", PASSWORD);
         write_private(folder.path(), "gateway.toml", &text);
+        Self::run(folder, text).await
+    }
+
+    /// Shuts the gateway down, and starts it again with the same data.
+    pub(crate) async fn restart(mut self) -> Self {
+        let text = self.config();
+        drop((self.source, self.route, self.state));
+        self.stop.cancel();
+        self.task.join_next().await.unwrap().unwrap();
+        Self::run(self.folder, text).await
+    }
+
+    async fn run(folder: TempDir, text: String) -> Self {
+        let stop = CancellationToken::new();
         let input = ConfigInput {
             file: folder.path().join("gateway.toml"),
             environment: Vec::new(),
@@ -96,7 +111,7 @@ impl Gateway {
         let on_ready = |started: process::Started| drop(ready.send(started.state));
         task.spawn(Box::pin(weida_gateway::start(
             config,
-            CancellationToken::new(),
+            stop.clone(),
             on_ready,
         )));
         let Ok(state) = started.await else {
@@ -107,7 +122,8 @@ impl Gateway {
             source: route.ends().source(),
             state,
             route,
-            _task: task,
+            stop,
+            task,
             folder,
         }
     }

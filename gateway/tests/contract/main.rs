@@ -84,6 +84,10 @@ contract! {
         zmq: crate::ALL_URLS,
         weida: crate::ONE_URL,
     }.
+    restart_keeps_the_address: mqtt, amqp091, amqp10, nats, kafka, http; except {
+        zmq: crate::ALL_URLS,
+        weida: crate::ONE_URL,
+    }.
     renames_leak_nothing: mqtt, amqp091, amqp10, nats, kafka, http, zmq, weida.
     dns_change: mqtt, amqp091, amqp10, nats, http; except {
         kafka: "the client library resolves names without `weida-net`",
