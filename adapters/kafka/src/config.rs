@@ -168,7 +168,8 @@ impl SinkConfig {
         if depth == 0 && !is_topic_name(&example) {
             report!(out, error "E035" at section.value("topic"),
                 "{template:?} is not a Kafka topic: {TOPIC_RULE}";
-                help: "write a name such as \"plant.readings\"");
+                help: "write a name such as \"plant.readings\", or \"plant.{{rest}}\" for the levels \
+                       that a wildcard of the source matched");
         }
     }
 }

@@ -376,3 +376,36 @@ fn simple_advice_for_every_invalid_example_fixes_its_key() {
         "{followed}: {failures:#?}"
     );
 }
+
+/// Returns a configuration with one route between the brokers `m` (MQTT), `n` (NATS), `r` (RabbitMQ)
+/// and `k` (Kafka).
+fn route_between(from: &str, to: &str) -> String {
+    format!(
+        "broker = [{{ name = 'm', url = 'mqtt://localhost' }}, \
+                   {{ name = 'n', url = 'nats://localhost' }}, \
+                   {{ name = 'r', url = 'amqp://localhost' }}, \
+                   {{ name = 'k', url = 'kafka://localhost' }}]\n\
+         [[route]]\nname = 'x'\nfrom = {{ broker = {from} }}\nto = {{ broker = {to} }}\n"
+    )
+}
+
+#[test]
+fn wildcard_in_a_destination_is_replaced_by_a_placeholder() {
+    let (mqtt, nats) = ("'m', topic", "'n', subject");
+    for (from, filter, to, wrong, fixed) in [
+        (mqtt, "a/#", mqtt, "b/#", "b/{rest}"),
+        (mqtt, "a/+/+/#", mqtt, "b/+/x/+/#", "b/{1}/x/{2}/{rest}"),
+        (mqtt, "a/+", mqtt, "b/#", "b/{1}"),
+        (mqtt, "a", mqtt, "b/#", "b/{topic}"),
+        (mqtt, "a/#", nats, ">", "{topic}"),
+        (mqtt, "a/#", nats, "b.*", "b.{rest}"),
+        (nats, "a.*.>", nats, "b.*.>", "b.{1}.{rest}"),
+    ] {
+        let from = format!("{from} = '{filter}'");
+        let with = |text| diagnostics(check(&route_between(&from, &format!("{to} = '{text}'"))));
+        let (found, advice) = (with(wrong), format!("write {fixed:?}"));
+        let is_advised = found.iter().any(|entry| entry.help.starts_with(&advice));
+        assert!(is_advised, "{wrong}\n{}", found.to_text(false));
+        assert!(with(fixed).is_empty(), "{}", with(fixed).to_text(false));
+    }
+}

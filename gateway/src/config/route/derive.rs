@@ -409,6 +409,45 @@ fn correct_template(text: &str, syntax: &TopicSyntax) -> Option<String> {
     (corrected != text && !corrected.contains("{{")).then_some(corrected)
 }
 
+/// Replaces the single-level wildcards in `text` with `{1}`, `{2}` and so on, and the multi-level
+/// ones with `{rest}`. The first of `syntaxes` gives the separator, and both give wildcards.
+pub(super) fn replace_wildcards(text: &str, syntaxes: [&TopicSyntax; 2]) -> String {
+    let mut count = 0;
+    let levels = syntaxes[0].split(text).map(|level| {
+        let is_wildcard = |kind: usize| {
+            let mut wildcards = syntaxes.iter().map(|syntax| syntax.wildcards()[kind]);
+            wildcards.any(|wildcard| wildcard == Some(level))
+        };
+        if is_wildcard(0) {
+            count += 1;
+            format!("{{{count}}}")
+        } else if is_wildcard(1) {
+            "{rest}".to_owned()
+        } else {
+            level.to_owned()
+        }
+    });
+    Vec::from_iter(levels).join(&syntaxes[0].separator().to_string())
+}
+
+/// Returns the templates that `text` may stand for if it has wildcards, the most likely first.
+fn wildcard_corrections(text: &str, syntaxes: [&TopicSyntax; 2]) -> Vec<String> {
+    let replaced = replace_wildcards(text, syntaxes);
+    if replaced == text {
+        return Vec::new();
+    }
+    if !text.contains(syntaxes[0].separator()) {
+        return vec!["{topic}".to_owned()];
+    }
+    let mut corrections = vec![replaced.clone()];
+    // The source's filter may have another kind of wildcard, or none.
+    if replaced.matches('{').count() == 1 {
+        let with = |other| replaced.replace("{1}", "{rest}").replace("{rest}", other);
+        corrections.extend(["{rest}", "{1}", "{topic}"].map(with));
+    }
+    corrections
+}
+
 /// Parses a template, and checks that the source provides every placeholder.
 fn parse_template(
     text: &str,
@@ -431,18 +470,25 @@ fn parse_template(
             false => source.filters.iter().find_map(check),
         }
     };
-    let mut levels = text.split(syntax.separator());
-    let has_wildcard = levels.any(|level| syntax.wildcards().contains(&Some(level)));
+    let without_wildcards = wildcard_corrections(text, [syntax, source.syntax]);
+    let fits = |text: &&String| {
+        Template::parse(text, syntax).is_ok_and(|parsed| find_filter_mismatch(&parsed).is_none())
+    };
+    let wildcard_help = without_wildcards.iter().find(fits);
+    let wildcard_help = wildcard_help
+        .map(|text| format!("write {text:?}; a destination has placeholders instead of wildcards"));
     let correction = correct_template(text, syntax).map(|text| format!("write {text:?}"));
     let (problem, help) = match Template::parse(&expanded, syntax) {
         _ if text.is_empty() => (
             "it is empty".to_owned(),
             "remove the key to keep the source's topic",
         ),
-        Err(error) if has_wildcard => (
+        Err(error) if !without_wildcards.is_empty() => (
             error.to_string(),
-            "a destination has no wildcards; remove the key to keep the source's topic, or use \
-             `{topic}` for it",
+            wildcard_help.as_deref().unwrap_or(
+                "a destination has no wildcards; use `{1}` or `{rest}` for the levels that a \
+                 wildcard of the source matched, or `{topic}` for the whole topic",
+            ),
         ),
         Err(error) => (
             error.to_string(),
