@@ -409,3 +409,24 @@ fn wildcard_in_a_destination_is_replaced_by_a_placeholder() {
         assert!(with(fixed).is_empty(), "{}", with(fixed).to_text(false));
     }
 }
+
+#[test]
+fn route_back_to_its_own_broker_and_topic_is_a_warning() {
+    for (from, to, is_reported) in [
+        ("'m', topic = 'a/#'", "'m'", true),
+        ("'m', topic = 'a/+/#'", "'m', topic = 'a/{1}/{rest}'", true),
+        ("'m', topic = 'a'", "'m', topic = 'a'", true),
+        ("'n', subject = 'a.>'", "'n'", true),
+        ("'k', topic = 'a'", "'k', topic = 'a'", true),
+        ("'m', topic = 'a/#'", "'m', topic = 'copy/{topic}'", false),
+        ("'m', topic = 'a/#'", "'n'", false),
+        ("'n', subject = 'a.>'", "'n', bucket = 'b'", false),
+        ("'k', topic = 'a'", "'k', topic = 'b'", false),
+        ("'r', queue = 'a'", "'r', exchange = 'b'", false),
+    ] {
+        let text = route_between(from, to);
+        let expected = Vec::from_iter(is_reported.then_some("W024"));
+        assert_eq!(super::codes(check(&text)), expected, "{text}");
+        assert_valid(check(&format!("{text}allow_cycle = true")));
+    }
+}

@@ -12,6 +12,7 @@ use weida_bridge::config::Diagnostics;
 use weida_bridge::{TopicSyntax, report};
 
 use super::RouteConfig;
+use super::derive::replace_wildcards;
 
 /// One level of a topic pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +70,14 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
                 "messages of this route would come back through route `{reader}`: {reason}";
                 help: "give the destination a topic prefix that the other route does not read");
         }
+        if republishes_unchanged(writer.route) {
+            let (to, key) = (&writer.route.to, writer.route.sink.template_key);
+            report!(out, warning "W024" at to.section.location(),
+                "this route publishes messages to the broker and {key} that they came from, so \
+                 subscribers receive them twice";
+                help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\", or add \
+                       `allow_cycle = true` to the route", writer.route.sink.syntax.separator());
+        }
         readers.retain(|reader| writer.forms_cycle_step(&edges[*reader]));
         successors.push(readers);
     }
@@ -81,6 +90,25 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
             help: "change a topic so that the routes do not read each other's messages, or add \
                    `allow_cycle = true` to one of them");
     }
+}
+
+/// Returns whether a route writes messages to the broker and topic that it read them from. Where
+/// that is a cycle error, returns `false`.
+fn republishes_unchanged(route: &RouteConfig) -> bool {
+    let (source, sink, template) = (&route.source, &route.sink, &route.route.topic);
+    let Some(from) = &route.from else {
+        return false;
+    };
+    // A Kafka source has topics, but no filters.
+    let mut filters = from.section.texts("topic");
+    filters.extend(source.filters.iter().map(String::as_str));
+    let is_kept = |filter| replace_wildcards(filter, [source.syntax; 2]) == template.as_str();
+    matches!(sink.node, GraphNode::Broker(_))
+        && sink.node == source.node
+        && !sink.rejects_cycles
+        && sink.keeps_loop_headers.is_yes()
+        && from.section.text("bucket") == route.to.section.text("bucket")
+        && (template.is_identity() || filters.into_iter().any(is_kept))
 }
 
 /// Returns cycles that have no route in common. Each is the shortest path from its first route back
