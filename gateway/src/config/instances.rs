@@ -57,7 +57,9 @@ pub(super) fn read(
         for section in root.sections(table) {
             let errors = out.error_count();
             let name = unique_name(&section, table, &mut taken, out).map(Arc::<str>::from);
-            if report_missing_address(&section, role, adapters, out) {
+            if report_missing_address(&section, role, adapters, out)
+                || role == RoleKind::Broker && report_joined_urls(&section, adapters, out)
+            {
                 continue;
             }
             let Some(adapter) = select_adapter(&section, role, adapters, out) else {
@@ -170,6 +172,44 @@ fn report_missing_address(
     };
     report!(out, error "E003" at section.key(first),
         "unknown key `{first}`"; help: "{help}");
+    true
+}
+
+/// Reports a `url` with several addresses in one string, and suggests the list to write. Returns
+/// whether it reported an error.
+fn report_joined_urls(section: &Section, adapters: &[AnyAdapter], out: &mut Diagnostics) -> bool {
+    let texts = section.texts("url");
+    // A comma in a path is valid, unless another URL follows it.
+    let is_joined = |text: &&str| {
+        text.split_once(',').is_some_and(|(first, others)| {
+            !first.replacen("://", "", 1).contains('/') || others.contains("://")
+        })
+    };
+    // A login or a query may contain commas, and secrets that the help must not show.
+    if !texts.iter().any(is_joined) || texts.iter().any(|text| text.contains(['@', '?'])) {
+        return false;
+    }
+    let parts = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
+    let parts = Vec::from_iter(parts.filter(|part| !part.is_empty()));
+    let protocol = section.text("protocol");
+    let is_chosen = |adapter: &&AnyAdapter| protocol.is_none_or(|name| name == adapter.protocol);
+    let usual = default_schemes(adapters.iter().filter(is_chosen));
+    let has_port = |port| parts.iter().any(|part| part.ends_with(&format!(":{port}")));
+    let by_port = usual.iter().find(|usual| usual.port.is_some_and(has_port));
+    let usual = by_port.or_else(|| protocol.and_then(|_| usual.first()));
+    let written = parts.iter().find_map(|part| part.split_once("://"));
+    let scheme = usual.map_or("SCHEME", |usual| usual.written);
+    let scheme = written.map_or(scheme, |(scheme, _)| scheme);
+    // In `SCHEME://a,b/vhost`, the path belongs to both hosts.
+    let last = parts.last().filter(|last| !last.contains("://"));
+    let path = last.and_then(|last| Some(&last[last.find('/')?..]));
+    let urls = parts.iter().map(|part| {
+        let (scheme, rest) = part.split_once("://").unwrap_or((scheme, part));
+        let path = path.filter(|_| !rest.contains('/')).unwrap_or_default();
+        format!("{scheme}://{rest}{path}")
+    });
+    report!(out, error "E044" at section.value("url"), "`url` has several addresses in one string";
+        help: "write a list: `url = {:?}`", Vec::from_iter(urls));
     true
 }
 

@@ -430,3 +430,35 @@ fn route_back_to_its_own_broker_and_topic_is_a_warning() {
         assert_valid(check(&format!("{text}allow_cycle = true")));
     }
 }
+
+#[test]
+fn addresses_joined_by_commas_become_a_list() {
+    let with = |url: &str| {
+        let broker = format!("[[broker]]\nname = 'more'\nurl = {url}\n");
+        diagnostics(check(&(example_bridge() + &broker)))
+    };
+    for (wrong, fixed) in [
+        (
+            "'mqtt://a:1883,mqtt://b:1883'",
+            ["mqtt://a:1883", "mqtt://b:1883"],
+        ),
+        ("'nats://a, b'", ["nats://a", "nats://b"]),
+        ("'a:9092,b:9092'", ["kafka://a:9092", "kafka://b:9092"]),
+        (
+            "['amqps://a/v,amqps://b/v']",
+            ["amqps://a/v", "amqps://b/v"],
+        ),
+        ("'amqps://a,b/v'", ["amqps://a/v", "amqps://b/v"]),
+        ("'https://a/x,https://b/x'", ["https://a/x", "https://b/x"]),
+    ] {
+        let (found, fixed) = (with(wrong), format!("{fixed:?}"));
+        let help = Vec::from_iter(found.iter().map(|entry| entry.help.clone()));
+        assert_eq!(help, [format!("write a list: `url = {fixed}`")]);
+        assert!(!with(&fixed).has_errors(), "{fixed}");
+    }
+    for valid in ["'https://a/x,y'", "'https://a?to=x,https://b'"] {
+        assert!(!with(valid).has_errors(), "{valid}");
+    }
+    let printed = with("'mqtt://a,mqtt://me:hunter2@b'").to_text(false);
+    assert!(!printed.contains("hunter2"), "{printed}");
+}
