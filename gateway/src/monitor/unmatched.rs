@@ -39,7 +39,7 @@ const NAME_KEYS: [&str; 7] = [
 ];
 
 /// A hint for a route that has matched no message since it started, or since a reload changed its
-/// `from` or `when`.
+/// source or filters.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Unmatched {
     /// The hint as a sentence, without the topics.
@@ -48,16 +48,18 @@ pub(crate) struct Unmatched {
     similar_topics: Vec<String>,
 }
 
-/// The watch of each route that has a source.
-pub(super) type MatchWatches = HashMap<RouteId, MatchWatch>;
+/// The watch of each route that has a source, by [`watch_key`].
+pub(super) type MatchWatches = HashMap<(RouteId, bool), MatchWatch>;
 
-/// What is known about a route since its `from` or `when` last changed.
+/// What is known about a route since its source or filters last changed.
 #[derive(Debug)]
 pub(super) struct MatchWatch {
-    selection: (Option<AnyEnd>, Option<String>),
+    selection: Vec<String>,
     since: Instant,
     /// The route's counts of received and filtered messages at that time.
     baseline: (u64, u64),
+    /// Whether a message has arrived for this selection, perhaps before the route was renamed.
+    has_received: bool,
     /// The edit distances and names of the similar topics.
     similar: BTreeSet<(usize, String)>,
     is_logged: bool,
@@ -69,7 +71,11 @@ impl MatchWatch {
         let counters = route.engine().counters();
         let received = counters.received.saturating_sub(self.baseline.0);
         let filtered = counters.filtered.saturating_sub(self.baseline.1);
-        (received == 0 || received == filtered && self.selection.1.is_some()).then_some(received)
+        let is_unmatched = match received {
+            0 => !self.has_received,
+            1.. => received == filtered && route.config().options.when.is_some(),
+        };
+        is_unmatched.then_some(received)
     }
 
     /// Returns the hint, unless the route has a problem that explains the silence.
@@ -84,8 +90,12 @@ impl MatchWatch {
             (0, "") => "no message has arrived".to_owned(),
             (0, _) => format!("no message has arrived for `{patterns}`"),
         };
+        let period = match self.baseline.0 {
+            0 => "yet",
+            1.. => "since its source changed",
+        };
         Some(Unmatched {
-            message: format!("has matched nothing yet: {detail}"),
+            message: format!("has matched nothing {period}: {detail}"),
             similar_topics: self.similar.iter().map(|(_, name)| name.clone()).collect(),
         })
     }
@@ -112,6 +122,52 @@ impl MatchWatch {
             }
         }
     }
+}
+
+/// Explains why a route that filters at a broker has no similar topics, and how to find them.
+fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
+    let (from, source) = (config.from.as_ref()?, &config.source);
+    let mut filters = source.filters.iter().chain(&source.prefixes);
+    let is_narrow = filters.any(|filter| patterns(config).contains(&filter.as_str()));
+    if from.adapter.role != RoleKind::Broker || !is_narrow {
+        return None;
+    }
+    let name = &*from.instance;
+    let broker = state
+        .brokers()
+        .into_iter()
+        .find(|other| *other.name == *name)?;
+    let url = broker.address.as_deref().unwrap_or("URL");
+    let url = url.split_once(',').map_or(url, |(first, _)| first);
+    let (stream, bucket) = (from.section.text("stream"), from.section.text("bucket"));
+    let command = match (from.adapter.protocol, stream, bucket) {
+        ("mqtt", ..) if url.starts_with("mqtt") => Some(format!("mosquitto_sub -v -L '{url}/#'")),
+        ("mqtt", ..) => Some("mosquitto_sub -v -h HOST -t '#'".to_owned()),
+        ("nats", Some(stream), _) => Some(format!("nats -s {url} stream subjects {stream}")),
+        ("nats", _, Some(bucket)) => Some(format!("nats -s {url} kv ls {bucket}")),
+        ("nats", ..) => Some(format!("nats -s {url} sub '>'")),
+        _ => None,
+    };
+    let advice = command.map_or_else(
+        || "compare the filter with the publisher's topics".to_owned(),
+        |command| format!("`{command}` shows all topics"),
+    );
+    Some(format!(
+        "; the gateway sees only what it subscribes to at `{name}`; {advice}"
+    ))
+}
+
+/// Identifies the route's engine, which has the counters that a watch compares.
+fn watch_key(route: &RouteHandle) -> (RouteId, bool) {
+    (route.spool_name().clone(), route.config().is_forwarded)
+}
+
+/// Returns the parts of `from` that decide which messages arrive.
+fn selection(config: &RouteConfig, from: &AnyEnd) -> Vec<String> {
+    let names = NAME_KEYS.iter().flat_map(|key| from.section.texts(key));
+    let parts = [from.adapter.role.as_str(), &*from.instance].into_iter();
+    let parts = parts.chain(names).chain(patterns(config));
+    parts.map(str::to_owned).collect()
 }
 
 /// Returns the filters or prefixes with which a route selects messages, or else its source's name.
@@ -154,7 +210,7 @@ impl GatewayState {
     /// Returns the hint for a route that has matched nothing.
     pub(crate) fn unmatched(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let watches = self.monitor.watches.lock();
-        watches.get(route.id())?.hint(route, now)
+        watches.get(&watch_key(route))?.hint(route, now)
     }
 
     /// Compares the sampled topics with the routes that have matched nothing, logs each such route
@@ -163,16 +219,19 @@ impl GatewayState {
         let routes = self.routes();
         let mut watches = self.monitor.watches.lock();
         let mut previous = std::mem::take(&mut *watches);
+        let working = previous.values().filter(|watch| watch.has_received);
+        let working = HashSet::<_>::from_iter(working.map(|watch| watch.selection.clone()));
         let mut by_source = HashMap::<_, Vec<&Arc<RouteHandle>>>::new();
         for route in routes.iter() {
             let config = route.config();
             let Some(from) = &config.from else { continue };
-            let selection = (config.from.clone(), config.options.when.clone());
-            let watch = match previous.remove(route.id()) {
+            let selection = selection(config, from);
+            let mut watch = match previous.remove(&watch_key(route)) {
                 Some(watch) if watch.selection == selection => watch,
                 known => {
                     let counters = known.map(|_| route.engine().counters());
                     MatchWatch {
+                        has_received: working.contains(&selection),
                         selection,
                         since: now,
                         baseline: counters.map_or((0, 0), |at| (at.received, at.filtered)),
@@ -181,14 +240,15 @@ impl GatewayState {
                     }
                 }
             };
-            watches.insert(route.id().clone(), watch);
+            watch.has_received |= route.engine().counters().received > watch.baseline.0;
+            watches.insert(watch_key(route), watch);
             let is_listener = from.adapter.role == RoleKind::Listener;
             let source = (is_listener, &*from.instance, &config.source.address);
             by_source.entry(source).or_default().push(route);
         }
         for ((is_listener, name, _), routes) in by_source {
             let is_silent = |route: &&&Arc<RouteHandle>| {
-                watches[route.id()].unmatched_messages(route) == Some(0)
+                watches[&watch_key(route)].unmatched_messages(route) == Some(0)
             };
             let silent = Vec::from_iter(routes.iter().filter(is_silent));
             let budget = if silent.is_empty() { 0 } else { MAX_SAMPLES };
@@ -215,13 +275,13 @@ impl GatewayState {
             let limit = MAX_COMPARISONS.div_ceil(filters.sum::<usize>().max(1));
             let topics = Vec::from_iter(topics.into_iter().take(limit));
             for route in silent {
-                if let Some(watch) = watches.get_mut(route.id()) {
+                if let Some(watch) = watches.get_mut(&watch_key(route)) {
                     watch.compare(route.config(), &topics);
                 }
             }
         }
         for route in routes.iter() {
-            if let Some(watch) = watches.get_mut(route.id())
+            if let Some(watch) = watches.get_mut(&watch_key(route))
                 && !watch.is_logged
                 && (now >= watch.since + LOG_DELAY || !watch.similar.is_empty())
                 && let Some(hint) = watch.hint(route, now)

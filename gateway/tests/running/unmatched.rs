@@ -110,3 +110,33 @@ fn path_that_an_http_listener_rejects_is_a_similar_topic() {
     });
     assert_eq!(similar, json!(["/hooks/git"]));
 }
+
+#[test]
+fn route_that_has_matched_gets_no_hint_after_other_edits() {
+    let from = "listener = 'mqtt', topic = 'a/#'";
+    let (one, two) = (route("one", from), route("two", from));
+    let silent = route("silent", "listener = 'mqtt', topic = 'plnat/#'");
+    let routes = format!("{one}when = 'json > 0'\n{silent}{two}when = 'json < 5'\n");
+    let gateway = Gateway::run(&format!("{MQTT}{routes}"));
+    let mut client = gateway.client("a");
+    // Without a subscriber, the message would count as filtered.
+    client.send(0x82, b"\0\x01\0\0\x05out/#\0");
+    client.receive(0x90);
+    publish(&mut client, "a/1");
+    wait_until(|| gateway.get("routes/two")["delivered"] == 1);
+
+    let edited = routes.replace("> 0", ">= 1");
+    let swapped = edited.replace("'one'", "'_'").replace("'two'", "'one'");
+    let swapped = swapped.replace("'_'", "'two'");
+    for (round, (old, new)) in [(&routes, &edited), (&edited, &swapped)].iter().enumerate() {
+        gateway.reload_with(old, new);
+        // A new suggestion shows that the routes were sampled after the reload.
+        let topic = format!("plant{round}/1");
+        wait_until(|| {
+            publish(&mut client, &topic);
+            hint(&gateway, "silent").to_string().contains(&topic)
+        });
+        assert_eq!(hint(&gateway, "one"), Value::Null);
+        assert_eq!(hint(&gateway, "two"), Value::Null);
+    }
+}
