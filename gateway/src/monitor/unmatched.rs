@@ -13,6 +13,7 @@ use strsim::osa_distance;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
+use weida_bridge::adapter::setup::{ClientTarget, Selection};
 use weida_bridge::adapter::{AnyEnd, RoleKind};
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{RouteId, TopicSyntax};
@@ -79,7 +80,7 @@ impl MatchWatch {
     }
 
     /// Returns the hint, unless the route has a problem that explains the silence.
-    fn hint(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
+    fn hint(&self, state: &GatewayState, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let received = self.unmatched_messages(route)?;
         if !matches!(route.state(now).0, RouteState::Idle | RouteState::Flowing) {
             return None;
@@ -88,7 +89,14 @@ impl MatchWatch {
         let detail = match (received, &*patterns) {
             (1.., _) => format!("all {received} messages were filtered; check `when`"),
             (0, "") => "no message has arrived".to_owned(),
-            (0, _) => format!("no message has arrived for `{patterns}`"),
+            (0, _) => {
+                let advice = self
+                    .similar
+                    .is_empty()
+                    .then(|| broker_advice(state, route.config()));
+                let advice = advice.flatten().unwrap_or_default();
+                format!("no message has arrived for `{patterns}`{advice}")
+            }
         };
         let period = match self.baseline.0 {
             0 => "yet",
@@ -137,17 +145,9 @@ fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
         .brokers()
         .into_iter()
         .find(|other| *other.name == *name)?;
-    let url = broker.address.as_deref().unwrap_or("URL");
-    let url = url.split_once(',').map_or(url, |(first, _)| first);
-    let (stream, bucket) = (from.section.text("stream"), from.section.text("bucket"));
-    let command = match (from.adapter.protocol, stream, bucket) {
-        ("mqtt", ..) if url.starts_with("mqtt") => Some(format!("mosquitto_sub -v -L '{url}/#'")),
-        ("mqtt", ..) => Some("mosquitto_sub -v -h HOST -t '#'".to_owned()),
-        ("nats", Some(stream), _) => Some(format!("nats -s {url} stream subjects {stream}")),
-        ("nats", _, Some(bucket)) => Some(format!("nats -s {url} kv ls {bucket}")),
-        ("nats", ..) => Some(format!("nats -s {url} sub '>'")),
-        _ => None,
-    };
+    let command = broker
+        .address
+        .and_then(|urls| subscribe_command(from, source.syntax, &urls));
     let advice = command.map_or_else(
         || "compare the filter with the publisher's topics".to_owned(),
         |command| format!("`{command}` shows all topics"),
@@ -155,6 +155,23 @@ fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
     Some(format!(
         "; the gateway sees only what it subscribes to at `{name}`; {advice}"
     ))
+}
+
+/// Returns a shell command that subscribes to all topics at the first of the comma-separated `urls`.
+fn subscribe_command(from: &AnyEnd, syntax: &TopicSyntax, urls: &str) -> Option<String> {
+    let (setup, url) = (from.adapter.setup?, urls.split(',').next()?);
+    let (scheme, authority) = url.split_once("://")?;
+    let scheme = setup.schemes.iter().find(|known| known.written == scheme)?;
+    let (host, port) = authority.rsplit_once(':')?;
+    (setup.sink.client)(&ClientTarget {
+        host: host.trim_matches(['[', ']']),
+        port: port.parse().ok()?,
+        tls: scheme.tls,
+        url,
+        login: None,
+        selection: &Selection::default(),
+        topic: syntax.wildcards()[1]?,
+    })
 }
 
 /// Identifies the route's engine, which has the counters that a watch compares.
@@ -210,7 +227,7 @@ impl GatewayState {
     /// Returns the hint for a route that has matched nothing.
     pub(crate) fn unmatched(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let watches = self.monitor.watches.lock();
-        watches.get(&watch_key(route))?.hint(route, now)
+        watches.get(&watch_key(route))?.hint(self, route, now)
     }
 
     /// Compares the sampled topics with the routes that have matched nothing, logs each such route
@@ -284,7 +301,7 @@ impl GatewayState {
             if let Some(watch) = watches.get_mut(&watch_key(route))
                 && !watch.is_logged
                 && (now >= watch.since + LOG_DELAY || !watch.similar.is_empty())
-                && let Some(hint) = watch.hint(route, now)
+                && let Some(hint) = watch.hint(self, route, now)
             {
                 watch.is_logged = true;
                 // The topics are left out, because the log may have more readers than the API.

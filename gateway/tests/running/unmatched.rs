@@ -90,7 +90,11 @@ fn route_from_a_broker_is_shown_the_topics_of_other_routes() {
         broker.send(0x90, &[&subscribe[..2], &vec![0; 1 + count]].concat());
         filters += count;
     }
+    let port = address.port();
+    let advice = format!("to at `b`; `mosquitto_sub -h 127.0.0.1 -p {port} -t '#' -v` shows all");
+    wait_until(|| gateway.stdout_of("status").contains(&advice));
     let similar = similar_after(&gateway, "r", || publish(&mut broker, "plant/7/temp"));
+    assert!(!gateway.stdout_of("status").contains(&advice));
     assert_eq!(similar, json!(["plant/7/temp"]));
     assert!(hint(&gateway, "all").is_null());
 }
