@@ -13,6 +13,7 @@ use weida_bridge::store::StoreSpace;
 
 use super::GatewayState;
 use super::alarms::{Alarm, alarm};
+use crate::storage::RouteStorage;
 
 /// The fill ratio that raises an alarm.
 const RAISE_AT: f64 = 0.8;
@@ -20,6 +21,8 @@ const RAISE_AT: f64 = 0.8;
 const CLEAR_BELOW: f64 = 0.75;
 /// Growth is measured over one to two such periods. A longer one would follow a burst for too long.
 const GROWTH_PERIOD: Duration = Duration::from_secs(15);
+/// Growth has ended after a pause of this length, or of twice the previous pause if that is longer.
+const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(3);
 /// The longest time until full that is reported. Slower growth is noise.
 const MAX_FORECAST: Duration = Duration::from_hours(30 * 24);
 
@@ -44,6 +47,9 @@ pub(crate) struct FillLevel {
     limit: String,
     /// Time until full at the rate of the last 15 to 30 seconds. Absent unless usage is growing.
     pub(super) full_in_seconds: Option<f64>,
+    /// Whether a write was refused. A large one can be refused well below the limit.
+    #[serde(skip)]
+    refuses_writes: bool,
 }
 
 impl FillLevel {
@@ -57,6 +63,7 @@ impl FillLevel {
             fill_ratio: ratio(bytes, max_bytes),
             limit: limit.to_owned(),
             full_in_seconds: None,
+            refuses_writes: false,
         }
     }
 
@@ -134,6 +141,8 @@ pub(super) struct FillTrend {
     /// The fill ratio at the start of the previous period, and of the current one.
     starts: [(Instant, f64); 2],
     last_ratio: f64,
+    /// The times of the last two samples that were higher than the one before, the older first.
+    increases: [Option<Instant>; 2],
     full_in_seconds: Option<f64>,
     is_nearly_full: bool,
 }
@@ -144,6 +153,7 @@ impl FillTrend {
             max_bytes: level.max_bytes,
             starts: [(now, level.fill_ratio); 2],
             last_ratio: level.fill_ratio,
+            increases: [None; 2],
             full_in_seconds: None,
             is_nearly_full: false,
         }
@@ -159,7 +169,15 @@ impl FillTrend {
         }
         let (since, start) = self.starts[0];
         let seconds = (1.0 - fill) * (now - since).as_secs_f64() / (fill - start);
-        let is_growing = fill > start && fill >= self.last_ratio && fill < 1.0;
+        if fill > self.last_ratio {
+            self.increases = [self.increases[1], Some(now)];
+        }
+        // A single increase, such as the writes at startup, is not a trend.
+        let is_rising = matches!(self.increases, [Some(previous), Some(last)]
+            if last - previous <= GROWTH_PERIOD * 2
+                && now - last <= MIN_GROWTH_PAUSE.max((last - previous) * 2));
+        let has_room = fill < 1.0 && !level.refuses_writes;
+        let is_growing = is_rising && has_room && fill > start && fill >= self.last_ratio;
         self.full_in_seconds =
             (is_growing && seconds <= MAX_FORECAST.as_secs_f64()).then(|| seconds.round().max(1.0));
         self.last_ratio = fill;
@@ -182,6 +200,17 @@ impl GatewayState {
             levels.push(level);
         }
         for route in self.routes().iter() {
+            if route.storage().is_some_and(RouteStorage::is_full) {
+                // The quota of the route's tenant, or else the store, which comes first.
+                let tenant = route.config().route.tenant.as_deref();
+                let is_limit = |level: &&mut FillLevel| {
+                    level.kind == "store"
+                        || level.kind == "tenant_store" && Some(&*level.name) == tenant
+                };
+                if let Some(level) = levels.iter_mut().rfind(is_limit) {
+                    level.refuses_writes = true;
+                }
+            }
             if let Some((count @ 1.., bytes)) = route.dead_letters().map(|queue| queue.size()) {
                 let (name, max) = (route.id().as_str(), route.config().dead_letter_bounds);
                 let (count, max_count) = (count as u64, max.max_messages as u64);
@@ -195,7 +224,7 @@ impl GatewayState {
         levels.extend(queues.filter(|level| level.fill_ratio > 0.0));
         let trends = self.monitor.fill_trends.lock();
         for level in &mut levels {
-            let trend = trends.get(&level.key());
+            let trend = trends.get(&level.key()).filter(|_| !level.refuses_writes);
             level.full_in_seconds = trend.and_then(|trend| trend.full_in_seconds);
             level.shard = self.shard;
         }
@@ -250,6 +279,17 @@ mod tests {
         assert_eq!(stopped.full_in_seconds, None);
         assert_eq!(trend_after([100, 500, 400]).full_in_seconds, None);
         assert_eq!(trend_after([500, 1100]).full_in_seconds, None);
+    }
+
+    #[test]
+    fn forecast_needs_growth_that_continues() {
+        let forecast = |sizes: &[u64]| trend_after(sizes.iter().copied()).full_in_seconds;
+        assert_eq!(forecast(&[1]), None);
+        assert_eq!(forecast(&[860, 860]), None);
+        assert!(forecast(&[300, 600, 600]).is_some());
+        assert_eq!(forecast(&[300, 600, 600, 600, 600, 600]), None);
+        let every_ten_seconds = trend_after((0..59).map(|second| second / 10));
+        assert!(every_ten_seconds.full_in_seconds.is_some());
     }
 
     #[test]

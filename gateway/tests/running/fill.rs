@@ -37,27 +37,24 @@ fn nearly_full_spool_is_shown_and_a_reload_changes_the_limit() {
     let mut client = gateway.client("a");
     fill(&mut client, 6);
     wait_until(|| gateway.has_alarm("store_nearly_full", "store"));
-    // The forecast needs growth between two samples.
+    // The forecast needs growth that continues.
     wait_until(|| {
         client.publish();
         client.receive(0x40);
         gateway.metric("store_full_in_seconds{") > 0.0
+            && gateway.stdout_of("status").contains(", full in ")
     });
     assert_eq!(level(&gateway, "store")["max_bytes"], 1 << 20);
     assert_eq!(gateway.metric("store_limit_bytes{"), 1_048_576.0);
     assert!((0.87..1.0).contains(&gateway.metric("store_fill_ratio{")));
     let status = gateway.stdout_of("status");
-    for expected in [
-        "store     total: ",
-        " of 1.0 MiB;",
-        ", full in ",
-        ", spool ",
-    ] {
+    for expected in ["store     total: ", " of 1.0 MiB;", ", spool "] {
         assert!(status.contains(expected), "{expected}: {status}");
     }
 
     publish_large(&mut client);
     wait_until(|| gateway.has_alarm("store_full", "out"));
+    assert_eq!(level(&gateway, "store")["full_in_seconds"], Value::Null);
     gateway.reload_with("'1MiB'", "'4MiB'");
     client.receive(0x40);
     wait_until(|| !gateway.has_alarm("store_nearly_full", "store"));
