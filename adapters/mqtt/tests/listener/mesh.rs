@@ -281,6 +281,21 @@ async fn message_after_a_suback_arrives_although_its_shard_has_not_read_the_filt
 }
 
 #[tokio::test]
+async fn shard_that_has_not_read_the_filters_drops_nothing_for_an_absent_one() {
+    let mut cluster = start(2).await;
+    cluster.stall_filter_reads(0);
+    offline_subscriber(&cluster, 1, "t").await;
+    cluster.kill_shard(1).await;
+    cluster.disks[0].0.set_max_bytes(64 << 20);
+    let (mut publisher, large) = (cluster.client_on(0, "publisher").await, vec![0; 512 << 10]);
+    let mut accepted = 0;
+    while !publisher.publish_acked("t", &large).await.is_error() {
+        accepted += 1;
+        assert!(accepted <= 32, "the queue has no room for this message");
+    }
+}
+
+#[tokio::test]
 async fn filter_log_stays_short_and_still_has_all_filters() {
     let mut cluster = start(2).await;
     let mut client = persistent_client(&cluster, 1).await;

@@ -290,10 +290,10 @@ impl RemoteGroup {
         if !self.peers.others().any(refuses) {
             return false;
         }
-        let unknown = self.peers.unknown.load(Ordering::Acquire);
+        let uncertain = self.peers.uncertain();
         let table = self.filters.read();
         let slots = table.shards_with_sessions(topic);
-        let mut is_refused = shards_in((slots >> MAX_SHARDS) as u64 | unknown).any(refuses)
+        let mut is_refused = shards_in((slots >> MAX_SHARDS) as u64 | uncertain).any(refuses)
             || shards_in(slots as u64).any(|shard| self.peers.link(shard).refuses(false));
         table.visit_shares(topic, |share| {
             is_refused |= share.shards.iter().all(|to| refuses(to.0)) && !is_local(&share.filter);
@@ -344,10 +344,9 @@ impl RemoteGroup {
         fan_out: &mut FanOut<'_, M>,
     ) {
         let uncertain = self.peers.uncertain();
-        let mut durable = self.peers.unknown.load(Ordering::Acquire);
         let table = self.filters.read();
         let slots = table.shards_with_sessions(topic);
-        durable |= (slots >> MAX_SHARDS) as u64;
+        let mut durable = uncertain | (slots >> MAX_SHARDS) as u64;
         let mut assigned = BTreeMap::new();
         table.visit_shares(topic, |share| {
             let position = groups.binary_search_by_key(&&share.filter, |own| own.filter());
@@ -360,7 +359,7 @@ impl RemoteGroup {
             }
         });
         groups.retain(|own| !assigned.contains_key(own.filter()));
-        let subscribed = uncertain | durable | slots as u64;
+        let subscribed = durable | slots as u64;
         let options = &fan_out.context.forward;
         let targets = match options.is_retained || (options.mark.is_some() && !options.is_will) {
             true => self.peers.others_mask(),
