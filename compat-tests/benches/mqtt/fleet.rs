@@ -17,8 +17,8 @@ use super::harness::{BenchResult, Contender, Options};
 use super::idle::source_address;
 
 const CLIENTS: usize = 19_000;
-/// The load lasts this many times `--seconds`, which is ten minutes by default.
-const WINDOWS: u32 = 200;
+/// How long the load lasts, whatever `--seconds` says.
+const DURATION: Duration = Duration::from_secs(600);
 /// The time between two messages, for 1,000 messages a second.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest that a client waits before it connects again. The clients spread over this time.
@@ -176,7 +176,7 @@ async fn start(contender: Contender, fleet: &Fleet, dir: &std::path::Path) -> Be
 pub(crate) async fn run(contender: Contender, options: &Options) -> BenchResult<FleetResult> {
     let (clients, duration) = match options.is_smoke {
         true => (20, options.window),
-        false => (CLIENTS, options.window * WINDOWS),
+        false => (CLIENTS, DURATION),
     };
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
