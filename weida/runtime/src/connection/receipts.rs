@@ -18,6 +18,8 @@ pub(crate) struct PendingReceipts {
     streams: VecDeque<SendHalf>,
     /// Queue length at which the next sweep runs.
     sweep_at: usize,
+    /// Number of streams to add before the whole queue may be searched again.
+    until_full_sweep: usize,
     capacity: usize,
     evicted: u64,
 }
@@ -28,6 +30,7 @@ impl PendingReceipts {
         Self {
             streams: VecDeque::new(),
             sweep_at: SWEEP_INTERVAL.min(capacity + 1),
+            until_full_sweep: 0,
             capacity,
             evicted: 0,
         }
@@ -37,6 +40,14 @@ impl PendingReceipts {
     pub(crate) fn push(&mut self, stream: SendHalf) {
         self.streams.push_back(stream);
         if self.streams.len() >= self.sweep_at {
+            self.sweep();
+        }
+        self.until_full_sweep = self.until_full_sweep.saturating_sub(1);
+        if self.streams.len() > self.capacity && self.until_full_sweep == 0 {
+            // One lost packet keeps the acknowledged streams behind it in the queue.
+            let is_pending = |stream: &SendHalf| poll_once(stream.acknowledged()).is_pending();
+            self.streams.retain(is_pending);
+            self.until_full_sweep = self.capacity / 2;
             self.sweep();
         }
         if self.streams.len() > self.capacity {
@@ -113,6 +124,20 @@ mod tests {
         assert_eq!((unacknowledged.len(), evicted), (4, 6));
         let (unacknowledged, evicted) = receipts.take();
         assert_eq!((unacknowledged.len(), evicted), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn slow_stream_is_not_evicted_by_acknowledged_ones() {
+        let (local, _remote) = link();
+        let mut receipts = PendingReceipts::new(4);
+        receipts.push(stream(&local).await);
+        for _ in 0..100 {
+            let mut finished = stream(&local).await;
+            finished.finish().unwrap();
+            receipts.push(finished);
+        }
+        let (unacknowledged, evicted) = receipts.take();
+        assert_eq!((unacknowledged.len(), evicted), (1, 0));
     }
 
     #[tokio::test]
