@@ -8,6 +8,7 @@
 //! replaces the random faults, and `WEIDA_TRACE=1` prints what the clients see.
 
 mod clients;
+mod filters;
 mod wills;
 mod withheld;
 mod world;

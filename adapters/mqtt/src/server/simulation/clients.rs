@@ -67,7 +67,7 @@ fn subscribe(packet_id: PacketId, filter: &str) -> Packet {
     })
 }
 
-fn connect(id: &str, is_clean: bool) -> Connect {
+pub(super) fn connect(id: &str, is_clean: bool) -> Connect {
     let mut connect = Connect::new(Version::V311, ClientId::parse(id).unwrap());
     (connect.clean_start, connect.keep_alive_secs) = (is_clean, 3600);
     connect

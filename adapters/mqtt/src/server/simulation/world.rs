@@ -111,7 +111,7 @@ pub(super) struct World {
     started: Instant,
     state: Mutex<State>,
     rng: Mutex<StdRng>,
-    log: MemoryLog,
+    pub(super) log: MemoryLog,
     /// Channels and requests in transit. They end with the runtime.
     transit: TaskTracker,
     disks: [MemoryStore; SHARDS],

@@ -30,6 +30,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1100);
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a read from a server that lags.
 const LAG_DELAY: Duration = Duration::from_millis(1);
+/// How long a read may return nothing new before its end, which it never reaches in a log that was
+/// replaced. New filters wait meanwhile, so with [`CONFIRM_TIMEOUT`] this bounds a SUBACK's delay.
+const MAX_LAG: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The size of the filters at which a record is full. One more may have 64 KiB.
@@ -245,9 +248,10 @@ impl FilterLog {
             if self.next.0 > before {
                 progress_at = Instant::now();
                 self.mesh.notify_routes();
-            } else if progress_at.elapsed() > LEASE {
-                return Err(LogError::Unavailable("the servers lag".into()));
             } else if must_check || self.next.0 < bounds.end {
+                if progress_at.elapsed() > MAX_LAG {
+                    return Err(LogError::Unavailable("the servers lag".into()));
+                }
                 sleep(LAG_DELAY).await;
             }
         }
