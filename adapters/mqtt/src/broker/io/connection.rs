@@ -44,7 +44,7 @@ use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
 use super::login_watch::LoginWatch;
 use super::rate::RateLimiter;
-use super::read::{MAX_READ_BYTES, ReadBuffer};
+use super::read::ReadBuffer;
 use super::stream::Stream;
 use super::will;
 use super::write::WriteBuffer;
@@ -143,6 +143,10 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     is_input_drained: bool,
     /// When an acknowledgement was first withheld on this connection.
     withheld_since: Option<Instant>,
+    /// Whether another shard could not store a publish of this MQTT 3.1.1 client. Its later QoS 1
+    /// and 2 publishes must not overtake that one, so the client has to resend them too.
+    #[cfg(feature = "cluster")]
+    must_resend: bool,
     /// When writes to the socket started to block.
     stalled_since: Option<Instant>,
     progress: SubscriberProgress,
@@ -186,11 +190,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         will: Option<Publish>,
     ) -> ReleasedConnection<I::PublishHandler> {
         // The client's front end may have failed unnoticed. A paused connection may not read the
-        // error, and a shard that moves cannot wait for it.
+        // error, and neither a forced resend nor a shard that moves can wait for it.
         #[cfg(feature = "cluster")]
-        if (self.server.router.remote())
-            .is_some_and(|remote| self.is_paused() || remote.peers().is_stopping())
-        {
+        if (self.server.router.remote()).is_some_and(|remote| {
+            self.is_paused() || self.must_resend || remote.peers().is_stopping()
+        }) {
             self.client_handle.mark_silent();
         }
         if let Some(will) = will {
@@ -252,7 +256,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 return Ok(());
             }
             self.apply_reload()?;
-            let (paused, read_ahead) = (self.is_paused(), self.read_ahead_limit());
+            let paused = self.is_paused();
             let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
             let acks = &mut self.acks.queue;
@@ -297,8 +301,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 cx.waker().wake_by_ref();
                 return Ok(());
             }
-            // If a pause ended or reading ahead began in this pass, the socket is not polled yet.
-            let resumed = paused && (!self.is_paused() || self.read_ahead_limit() > read_ahead);
+            // If a pause ended in this pass, the socket is not polled yet.
+            let resumed = paused && !self.is_paused();
             if !(read || written || resumed) {
                 return self.arm_timer(cx);
             }
@@ -307,27 +311,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         Ok(())
     }
 
-    /// Returns how many bytes may be buffered during a pause. A withheld acknowledgement causes a
-    /// long one, and a shard reads ahead meanwhile so that it notices the loss of the front end.
-    fn read_ahead_limit(&self) -> usize {
-        let reads_ahead = self.withheld_since.is_some() && self.server.router.is_sharded();
-        match reads_ahead && !self.is_over_budget {
-            true => MAX_READ_BYTES,
-            false => 0,
-        }
-    }
-
     /// Decodes buffered packets, reading once first if there are none. Returns whether it made
     /// progress.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         let _was_drained = std::mem::take(&mut self.is_input_drained);
         if self.is_paused() {
-            let limit = self.read_ahead_limit();
-            while let Poll::Ready(read) = self.read.poll_fill_to(limit, &mut self.stream, cx)
-                && read.map_err(|_| CloseReason::LOST)? > 0
-            {
-                self.has_buffered_input = true;
-            }
             return Ok(false);
         }
         if !self.has_buffered_input {

@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 const MIN_READ_BYTES: usize = 2 << 10;
-pub(super) const MAX_READ_BYTES: usize = 64 << 10;
+const MAX_READ_BYTES: usize = 64 << 10;
 /// An allocation that has held more than this is freed once its packets are decoded.
 const MAX_KEPT_BYTES: usize = 256 << 10;
 
@@ -66,20 +66,6 @@ impl ReadBuffer {
         Poll::Ready(read)
     }
 
-    /// Like [`poll_fill`](Self::poll_fill), but buffers at most `limit` bytes, and then returns
-    /// `Ok(0)`.
-    pub(super) fn poll_fill_to<R: AsyncRead + Unpin>(
-        &mut self,
-        limit: usize,
-        stream: &mut R,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<usize>> {
-        match limit.saturating_sub(self.bytes.len()) {
-            0 => Poll::Ready(Ok(0)),
-            room => self.poll_fill(&mut stream.take(room as u64), cx),
-        }
-    }
-
     /// Reads into a stack buffer, so that an idle connection holds no heap memory.
     fn poll_small<R: AsyncRead + Unpin>(
         &mut self,
@@ -129,17 +115,6 @@ mod tests {
         buffer.shrink();
         assert!(packet.is_unique());
         assert_eq!(buffer.bytes[..], [7]);
-    }
-
-    #[tokio::test]
-    async fn limited_reads_stop_at_the_limit() {
-        let input = vec![7u8; 1 << 20];
-        let (mut stream, mut buffer) = (&input[..], ReadBuffer::new());
-        for _ in 0..16 {
-            let read = poll_fn(|cx| buffer.poll_fill_to(MAX_READ_BYTES, &mut stream, cx)).await;
-            read.unwrap();
-        }
-        assert_eq!(buffer.bytes.len(), MAX_READ_BYTES);
     }
 
     #[tokio::test]

@@ -57,7 +57,7 @@ pub(super) fn message(topic: &str, payload: &str, qos: QoS, retain: bool) -> Pub
     }
 }
 
-fn subscribe(packet_id: PacketId, filter: &str) -> Packet {
+pub(super) fn subscribe(packet_id: PacketId, filter: &str) -> Packet {
     let filter = TopicFilter::parse(filter).unwrap();
     let options = SubscribeOptions::new(QoS::ExactlyOnce);
     Packet::Subscribe(Subscribe {
@@ -123,7 +123,7 @@ impl Connection {
         drop(self.channel.write_all(&bytes).await);
     }
 
-    async fn next(&mut self) -> Option<Packet> {
+    pub(super) async fn next(&mut self) -> Option<Packet> {
         loop {
             if let Decoded::Packet(packet) = self.decoder.decode(&mut self.input).unwrap() {
                 return Some(packet);

@@ -45,8 +45,8 @@ async fn come_online(
 }
 
 /// Devices use shard 0 through gateway 2. The store of `full_shard` fills up, and each device sends
-/// `count` messages, which makes shard 0 stop reading. Gateway 2 is then killed, and some devices
-/// come back. Shard 0 then `crashes` too. Returns whether the wills have arrived before that.
+/// `count` messages, which are not acknowledged. Gateway 2 is then killed, and some devices come
+/// back. Shard 0 then `crashes` too. Returns whether the wills have arrived before that.
 async fn assert_wills_keep_their_order(full_shard: usize, count: u16, crashes: bool) -> bool {
     let world = World::new(0, None);
     let (mut cluster, mut tasks) = (Cluster::start(&world, true).await, JoinSet::new());
@@ -75,7 +75,7 @@ async fn assert_wills_keep_their_order(full_shard: usize, count: u16, crashes: b
     wait(1).await;
     world.kill(2);
     if full_shard == 1 {
-        // The connections stay paused, and the new ones must be able to publish.
+        // The new connections must be able to publish.
         world.state().fault = None;
     }
     wait(4).await;
@@ -116,12 +116,6 @@ async fn shard_notices_a_lost_gateway_while_an_acknowledgement_is_withheld() {
     assert!(Box::pin(assert_wills_keep_their_order(1, 1, false)).await);
 }
 
-/// More input follows than shard 0 reads ahead, so it closes the connection after 20 s.
-#[tokio::test(start_paused = true)]
-async fn will_precedes_later_messages_if_a_paused_connection_times_out() {
-    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000, false)).await);
-}
-
 /// Too many acknowledgements wait for the store. Afterwards, the shard reads an old PINGREQ.
 #[tokio::test(start_paused = true)]
 async fn will_precedes_later_messages_if_a_paused_connection_resumes() {
@@ -130,7 +124,7 @@ async fn will_precedes_later_messages_if_a_paused_connection_resumes() {
 
 #[tokio::test(start_paused = true)]
 async fn will_precedes_later_messages_if_the_shard_of_a_paused_connection_crashes() {
-    assert!(!Box::pin(assert_wills_keep_their_order(1, 12_000, true)).await);
+    assert!(!Box::pin(assert_wills_keep_their_order(0, 1300, true)).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,7 +23,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_bridge::adapter::Process;
-use weida_bridge::adapter::pressure::Pressure;
 use weida_bridge::cluster::testing::MemoryLog;
 use weida_bridge::cluster::{
     Channel, ClusterContext, ClusterStorage, LogError, ReplicatedLog, Shard, ShardDialer,
@@ -124,8 +123,6 @@ pub(super) struct State {
     pub(super) owners: [usize; SHARDS],
     /// The current process of each gateway.
     processes: [Option<Arc<Node>>; SHARDS],
-    /// The memory pressure on each shard.
-    pub(super) pressures: [Pressure; SHARDS],
     /// The current fault, with its gateway.
     pub(super) fault: Option<(Fault, usize)>,
     /// The number of times that a fault has started or ended, for each gateway.
@@ -623,9 +620,7 @@ impl Cluster {
         let node = world.node(gateway).unwrap();
         self.epoch += 1;
         world.trace(format_args!("shard {index} starts on gateway {gateway}"));
-        let pressure = world.state().pressures[index].clone();
         let process = Process {
-            pressure,
             store: Some(Port::new(world, &node, index)),
             cluster: Some(ClusterContext {
                 network: Arc::clone(&node.network),

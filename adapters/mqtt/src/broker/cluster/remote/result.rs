@@ -50,15 +50,6 @@ pub(super) enum Completion {
 }
 
 impl Forwarded {
-    /// Returns the result of a publish that its client must send again, before any later one.
-    pub(crate) const fn withheld() -> Self {
-        Self {
-            parts: Vec::new(),
-            result: ForwardResult::Unknown,
-            is_congested: true,
-        }
-    }
-
     pub(super) fn add_part(&mut self, is_congested: bool) -> Completion {
         let (sender, part) = oneshot::channel();
         self.parts.push(part);

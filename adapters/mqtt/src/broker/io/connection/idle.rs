@@ -132,6 +132,8 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             final_input: None,
             is_input_drained: true,
             withheld_since: None,
+            #[cfg(feature = "cluster")]
+            must_resend: false,
             stalled_since: None,
             should_yield: false,
             unfinished: None,

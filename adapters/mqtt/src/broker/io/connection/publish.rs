@@ -13,7 +13,7 @@ use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
 #[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, Forwarded};
+use crate::broker::cluster::ForwardOptions;
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
@@ -188,15 +188,21 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let retains = publish.retain && fans_out;
         let is_full = is_first && self.is_store_full_for(&publish, retains);
         #[cfg(feature = "cluster")]
-        let is_full = match publish.packet_id {
-            Some(id) if fans_out && self.server.router.is_refused_by_shard(&publish.topic) => {
+        let is_full = match publish.packet_id.filter(|_| fans_out) {
+            Some(id)
+                if self.must_resend || self.server.router.is_refused_by_shard(&publish.topic) =>
+            {
                 if !self.is_v5() {
                     // The client sends it again on its next connection.
                     self.session.inbound_qos2().resolve(id, None);
-                    self.handler.track(serial, 0, Forwarded::withheld());
+                    self.must_resend = true;
                     return (PublishVerdict::Withheld, DispatchResult::default());
                 }
                 true
+            }
+            // A QoS 2 message that only its routes lack must not overtake the withheld one either.
+            None if self.must_resend && !is_first => {
+                return (PublishVerdict::Withheld, DispatchResult::default());
             }
             Some(_) | None => is_full,
         };
