@@ -174,3 +174,32 @@ async fn assert_order_after_crashes(planted: Option<Planted>) {
     cluster.restart(0).await;
     assert_final_status(&world, cluster).await;
 }
+
+/// A full store cannot record that a device is back, so the shard's next owner publishes the will.
+/// Decision 0063 lists this limit. The other shards still skip the will.
+#[tokio::test(start_paused = true)]
+async fn late_will_of_a_shard_that_crashes_with_a_full_store_reaches_no_other_shard() {
+    for is_full in [false, true] {
+        let world = World::new(0, None);
+        let mut cluster = Box::pin(Cluster::start(&world, true)).await;
+        let mut connect = connect_with_will(&id_on(0, "old"), "s/back", false);
+        // The will of a persistent session is delayed, so the readers can subscribe first.
+        connect.clean_start = false;
+        let _old = Connection::open(&world, 2, &connect).await.unwrap();
+        wait(1).await;
+        world.state().fault = is_full.then_some((Fault::FullStore, 0));
+        world.kill(2);
+        let _new = come_online(&world, 1, 1, ("s/back", false)).await;
+        wait(1).await;
+        world.state().fault = None;
+        cluster.restart(0).await;
+        let mut tasks = JoinSet::new();
+        for id in [0, 1].map(|shard| id_on(shard, "reader")) {
+            let reader = Client::persistent(id, [Step::Subscribe("s/#".into())]);
+            tasks.spawn(reader.run(Arc::clone(&world)));
+        }
+        wait(40).await;
+        let late = is_full.then(|| (id_on(0, "reader"), "s/back".into(), "offline".into()));
+        assert_eq!(world.state().received, Vec::from_iter(late));
+    }
+}
