@@ -3,6 +3,7 @@
 //! Shard 0 may still have messages that another shard has forwarded. That shard's route therefore
 //! treats its destination as disconnected, until shard 0 has finished all messages that it had when
 //! it was asked. The shard stores which routes it has forwarded, so this also holds after a restart.
+//! A route whose source has no order, such as a queue group, does not wait.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ impl ShardForwarder {
         let pairs = RouteIdentity::pair(&identities, state.routes.clone());
         let mut routes = Vec::new();
         for ((config, identity), pair) in configured().zip(identities).zip(pairs) {
-            let is_listed = (config.is_forwarded || pair == Some(true)) && !config.route.is_request;
+            let must_wait = pair == Some(true) && config.source.out_of_order_reason.is_none();
+            let is_listed = (config.is_forwarded || must_wait) && !config.route.is_request;
             routes.push((identity, is_listed));
             let Some(route) = next.get(&config.route.id).filter(|_| !config.is_forwarded) else {
                 continue;

@@ -405,6 +405,23 @@ async fn route_that_leaves_shard_0_spools_until_shard_0_has_delivered_its_spool(
 }
 
 #[tokio::test(start_paused = true)]
+async fn route_without_order_leaves_shard_0_without_waiting() {
+    let (_link, primary, mut other) = start("overflow = 'spill'").await;
+    let mut source = primary.source();
+    source.push(Some(1), message("c", 1));
+    acks(&mut source).await;
+    let mut unordered = config("overflow = 'spill'", false);
+    let spec = Arc::make_mut(&mut unordered.routes[0].spec);
+    spec.source.out_of_order_reason = Some("across the members of a group");
+    other.reload(unordered).await;
+    let mut source = other.source();
+    source.push(Some(2), message("c", 2));
+    acks(&mut source).await;
+    assert_eq!(deliver(&mut other.sink()).await, [2]);
+    assert_eq!(deliver(&mut primary.sink()).await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn local_route_does_not_wait_for_a_removed_one_with_the_same_ends() {
     let mut both = routes(&[("r", "*"), ("old", "*")], "", false);
     both.routes[1].is_forwarded = true;
