@@ -46,14 +46,20 @@ pub(super) enum DeliveryState {
 
 /// The state that the messages of one channel share.
 pub(super) struct ChannelState {
-    pub(super) pauses: PauseBudget,
+    pub(super) pauses: Mutex<PauseBudget>,
     /// The frames for the other shard.
-    pub(super) output: FrameBuffer,
+    pub(super) output: Mutex<FrameBuffer>,
+}
+
+impl ChannelState {
+    pub(super) fn send(&self, frame: &ReceiverFrame<'_>) {
+        self.output.lock().push(frame);
+    }
 }
 
 struct ReceivedMessage<'a> {
     group: &'a GroupHandle,
-    channel: &'a Arc<Mutex<ChannelState>>,
+    channel: &'a Arc<ChannelState>,
     sequence: u64,
     header: &'a Header,
     message: Arc<Message>,
@@ -68,15 +74,13 @@ struct ReceivedMessage<'a> {
 pub(super) fn deliver(
     group: &GroupHandle,
     frame: PublishFrame<'_>,
-    channel: &Arc<Mutex<ChannelState>>,
+    channel: &Arc<ChannelState>,
     wakes: &mut WakeList,
 ) -> (DeliveryState, JournalToken) {
     let (commit, header, now) = (JournalToken::COMMITTED, &*frame.header, Instant::now());
     let Some(content) = frame.content.into_content(Duration::ZERO, now) else {
-        return (
-            DeliveryState::Done((ForwardResult::Rejected, commit)),
-            commit,
-        );
+        let rejected = DeliveryState::Done((ForwardResult::Rejected, commit));
+        return (rejected, commit);
     };
     let (retained, mut floor) = (group.router.retained(), ForwardResult::NoSubscriber);
     if content.is_retained {
@@ -148,7 +152,7 @@ impl ReceivedMessage<'_> {
     fn for_client(&mut self, wakes: &mut WakeList) -> DeliveryState {
         let (blocked, mut behind) = (BlockedPublishSlot::new(), Vec::new());
         let needs_ack = self.message.publish().qos != QoS::AtMostOnce;
-        let may_pause = self.channel.lock().pauses.allows_pause(self.now);
+        let may_pause = self.channel.pauses.lock().allows_pause(self.now);
         let (delivered, passed_on) = self.publish(PublishContext {
             blocked_slot: needs_ack.then_some(&blocked),
             behind: may_pause.then_some(&mut behind),
@@ -167,7 +171,7 @@ impl ReceivedMessage<'_> {
         DeliveryState::Waiting(Box::pin(async move {
             for subscriber in behind {
                 subscriber.wait(now).await;
-                channel.lock().pauses.charge(now, Instant::now());
+                channel.pauses.lock().charge(now, Instant::now());
             }
             if let Some(blocked) = blocked {
                 let unblocked = poll_fn(|cx| blocked.poll_unblocked(cx));
@@ -232,12 +236,12 @@ impl ReceivedMessage<'_> {
             } else if timeout_at(now + OVERDUE_AFTER, settled()).await.is_err()
                 && result() < ForwardResult::Sent
             {
-                channel.lock().output.push(&ReceiverFrame::Slow(sequence));
+                channel.send(&ReceiverFrame::Slow(sequence));
                 settled().await;
             }
             if settlement.status().is_open() && result() < ForwardResult::Sent {
                 let sessions = settlement.overdue_sessions();
-                (channel.lock().output).push(&ReceiverFrame::Stalled(sequence, sessions));
+                channel.send(&ReceiverFrame::Stalled(sequence, sessions));
                 let has_ended = |status: SettlementStatus| status.any_acked() || !status.is_open();
                 wait_until(&settlement, &waker, has_ended).await;
             }
@@ -268,10 +272,7 @@ impl ReceivedMessage<'_> {
         DeliveryState::Waiting(Box::pin(async move {
             if let Ok(reply) = timeout_at(deadline, pending.reply()).await {
                 let row = Box::new(MessageRow::new(&reply, None));
-                channel
-                    .lock()
-                    .output
-                    .push(&ReceiverFrame::Reply(sequence, row));
+                channel.send(&ReceiverFrame::Reply(sequence, row));
             }
             // The other shard ignores this after a reply.
             (ForwardResult::Sent, JournalToken::COMMITTED)

@@ -81,10 +81,10 @@ async fn serve(mesh: Arc<MeshState>, latest: Arc<LatestChannels<Received>>, chan
         received: accepted.state,
         groups: Vec::new(),
         store: CommitWaiter::new(&mesh.journal),
-        state: Arc::new(Mutex::new(ChannelState {
-            pauses: PauseBudget::new(Instant::now()),
-            output: FrameBuffer::default(),
-        })),
+        state: Arc::new(ChannelState {
+            pauses: Mutex::new(PauseBudget::new(Instant::now())),
+            output: Mutex::default(),
+        }),
         uncommitted: VecDeque::new(),
         waiting: FuturesUnordered::new(),
         failures: BTreeMap::new(),
@@ -96,14 +96,6 @@ async fn serve(mesh: Arc<MeshState>, latest: Arc<LatestChannels<Received>>, chan
     }
 }
 
-/// Identifies a received message until its result is sent.
-#[derive(Debug, Clone, Copy)]
-struct MessageKey {
-    sequence: u64,
-    /// A hash of the topic.
-    topic: u64,
-}
-
 /// The receiving end of one channel.
 struct InboundChannel {
     mesh: Arc<MeshState>,
@@ -112,11 +104,12 @@ struct InboundChannel {
     /// The listener groups, each with a waker for when undelivered messages should be retried.
     groups: Vec<(Arc<str>, GroupHandle, Arc<SinkWaker>)>,
     store: CommitWaiter,
-    state: Arc<Mutex<ChannelState>>,
+    state: Arc<ChannelState>,
     /// Results that only wait for the store.
     uncommitted: VecDeque<(JournalToken, u64, ForwardResult)>,
-    /// Results that wait for subscribers. The sender's queue bounds their number.
-    waiting: FuturesUnordered<BoxFuture<'static, (MessageKey, Outcome)>>,
+    /// Results that wait for subscribers, each with its sequence number and its topic's hash. The
+    /// sender's queue bounds their number.
+    waiting: FuturesUnordered<BoxFuture<'static, ((u64, u64), Outcome)>>,
     /// The results of the last messages that were not delivered, with their topics' hashes.
     failures: BTreeMap<u64, (ForwardResult, u64)>,
 }
@@ -134,7 +127,7 @@ impl InboundChannel {
                 () = &mut stopped, if is_open => is_open = false,
                 version = logged.wait(next) => {
                     next = version + 1;
-                    self.send(&ReceiverFrame::FiltersChanged(self.mesh.peers.clock()));
+                    self.state.send(&ReceiverFrame::FiltersChanged(self.mesh.peers.clock()));
                 }
                 result = poll_fn(|cx| self.poll_step(&mut frames, is_open, cx)) => {
                     has_more = result?;
@@ -143,7 +136,7 @@ impl InboundChannel {
             if self.mesh.journal.is_fenced() {
                 return Ok(());
             }
-            std::mem::swap(&mut output, &mut self.state.lock().output);
+            std::mem::swap(&mut output, &mut *self.state.output.lock());
             output.write_to(frames.get_mut()).await?;
             if has_more {
                 // Lets the subscribers run before the next batch.
@@ -151,10 +144,6 @@ impl InboundChannel {
             }
         }
         frames.get_mut().shutdown().await
-    }
-
-    fn send(&self, frame: &ReceiverFrame<'_>) {
-        self.state.lock().output.push(frame);
     }
 
     /// Delivers a batch of messages if the channel `is_open`, and collects the frames to send.
@@ -184,14 +173,11 @@ impl InboundChannel {
                         self.received.last = (id, 0);
                     }
                     if confirmed.id == mesh.id {
-                        mesh.peers
-                            .interest
-                            .versions
-                            .finish(self.shard, confirmed.version);
+                        let versions = &mesh.peers.interest.versions;
+                        versions.finish(self.shard, confirmed.version);
                     }
-                    self.send(&ReceiverFrame::Pong(
-                        mesh.journal.health() == StoreHealth::Full,
-                    ));
+                    let is_full = mesh.journal.health() == StoreHealth::Full;
+                    self.state.send(&ReceiverFrame::Pong(is_full));
                 }
             }
         }
@@ -203,15 +189,15 @@ impl InboundChannel {
             && self.store.poll(commit, cx).is_ready()
         {
             self.uncommitted.pop_front();
-            self.send(&ReceiverFrame::Result(sequence, result));
+            self.state.send(&ReceiverFrame::Result(sequence, result));
         }
         for (_, _, waker) in &self.groups {
             waker.register(cx.waker());
             if waker.take_retry() {
-                self.send(&ReceiverFrame::Retry);
+                self.state.send(&ReceiverFrame::Retry);
             }
         }
-        match count < BATCH_MESSAGES && self.state.lock().output.is_empty() {
+        match count < BATCH_MESSAGES && self.state.output.lock().is_empty() {
             true => Poll::Pending,
             false => Poll::Ready(Ok(count == BATCH_MESSAGES)),
         }
@@ -220,7 +206,7 @@ impl InboundChannel {
     fn on_publish(&mut self, frame: PublishFrame<'_>, wakes: &mut WakeList) {
         let (sequence, is_routed) = (frame.sequence, frame.header.mode != ForwardMode::Client);
         let topic = FxBuildHasher.hash_one(&frame.content.0.topic);
-        let (key, is_once) = (MessageKey { sequence, topic }, frame.header.is_once);
+        let (key, is_once) = ((sequence, topic), frame.header.is_once);
         let mesh = Arc::clone(&self.mesh);
         let link = mesh.peers.link(self.shard);
         if is_once && !link.set_received(self.received.series, frame.generation, sequence) {
@@ -287,17 +273,21 @@ impl InboundChannel {
         })
     }
 
-    fn finish(&mut self, key: MessageKey, result: ForwardResult, commit: JournalToken) {
-        let sequence = key.sequence;
+    fn finish(
+        &mut self,
+        (sequence, topic): (u64, u64),
+        result: ForwardResult,
+        commit: JournalToken,
+    ) {
         // A rejected message is not retried, so later ones may follow it.
         if result < ForwardResult::Sent && result != ForwardResult::Rejected {
-            self.failures.insert(sequence, (result, key.topic));
+            self.failures.insert(sequence, (result, topic));
             if self.failures.len() > MAX_FAILURES {
                 self.failures.pop_first();
             }
         }
         match commit {
-            JournalToken::COMMITTED => self.send(&ReceiverFrame::Result(sequence, result)),
+            JournalToken::COMMITTED => self.state.send(&ReceiverFrame::Result(sequence, result)),
             _ => self.uncommitted.push_back((commit, sequence, result)),
         }
     }
