@@ -13,9 +13,12 @@ pub mod testing;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::Stream;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -114,6 +117,14 @@ impl ServiceListener {
     /// This method is cancel safe.
     pub async fn recv(&mut self) -> Option<Channel> {
         self.channels.recv().await
+    }
+}
+
+impl Stream for ServiceListener {
+    type Item = Channel;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Channel>> {
+        self.channels.poll_recv(cx)
     }
 }
 

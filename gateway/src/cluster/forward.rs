@@ -25,9 +25,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::RouteId;
 use weida_bridge::cluster::{Shard, ShardNetwork};
 use weida_bridge::engine::ForwardHandle;
+use weida_bridge::{RouteId, TaskScope};
 
 use self::backlog::ForwardedRoutes;
 use self::directory::Directory;
@@ -46,6 +46,16 @@ pub(super) struct ShardForwarder {
     /// Starts the task that sends or receives the list of the routes of shard 0.
     start_listing: Once,
     forwarded: tokio::sync::Mutex<ForwardedRoutes>,
+}
+
+/// Runs `task` in `tasks` until it ends or `stop` is cancelled.
+fn spawn_until(
+    tasks: &mut TaskScope,
+    stop: &CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let task = stop.clone().run_until_cancelled_owned(task);
+    tasks.spawn(async { task.await.unwrap_or_default() });
 }
 
 impl ShardForwarder {

@@ -5,20 +5,19 @@
 //! it was asked. The shard stores which routes it has forwarded, so this also holds after a restart.
 //! A route whose source has no order, such as a queue group, does not wait.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{SinkExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::{Channel, PRIMARY_SHARD};
 use weida_bridge::store::Batch;
 use weida_bridge::{Store, TaskScope};
 
-use super::{ShardForwarder, wire};
+use super::{ShardForwarder, spawn_until, wire};
 use crate::config::Config;
 use crate::route::RouteHandle;
 use crate::route::registry::{RouteIdentity, RouteRegistry, RouteSet};
@@ -82,16 +81,11 @@ impl ShardForwarder {
             route.engine().set_hold(is_listed.then_some(HOLD_REASON));
             if is_listed {
                 let mut senders = registry.forwarded();
-                senders.retain(|old| {
-                    !next
-                        .all()
-                        .iter()
-                        .any(|new| Arc::ptr_eq(new.shared(), old.shared()))
-                });
+                let active = || next.all().iter().map(|new| new.shared());
+                senders.retain(|old| !active().any(|new| Arc::ptr_eq(new, old.shared())));
                 let replaced = state.replaced.clone();
                 let release = Arc::clone(&self).release(Arc::clone(route), senders, replaced);
-                let release = state.replaced.clone().run_until_cancelled_owned(release);
-                tasks.spawn(async { release.await.unwrap_or_default() });
+                spawn_until(tasks, &state.replaced, release);
             }
         }
         if routes.iter().all(|(_, is_listed)| !is_listed) {
@@ -132,16 +126,10 @@ impl ShardForwarder {
     }
 
     /// Tells each shard that asks when a route has finished its current messages.
-    pub(super) async fn report_backlogs(self: Arc<Self>) -> Infallible {
-        let mut channels = self.network.listen(PRIMARY_SHARD, SERVICE);
-        let mut sessions = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                Some(channel) = channels.recv() => sessions.push(self.report_backlog(channel)),
-                Some(_) = sessions.next() => {}
-                else => return std::future::pending().await,
-            }
-        }
+    pub(super) async fn report_backlogs(self: Arc<Self>) {
+        let channels = self.network.listen(PRIMARY_SHARD, SERVICE);
+        let report = |channel| self.report_backlog(channel).map(drop);
+        channels.for_each_concurrent(None, report).await;
     }
 
     /// Ends without a reply if the route is replaced. The other shard then asks again.
@@ -159,8 +147,6 @@ impl ShardForwarder {
             }
         }
         writer.send(Bytes::new()).await.ok()?;
-        futures_util::SinkExt::<Bytes>::close(&mut writer)
-            .await
-            .ok()
+        writer.get_mut().shutdown().await.ok()
     }
 }

@@ -9,13 +9,11 @@
 //! number is never reused, so an outdated list cannot lead to another route.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures_util::stream::FuturesUnordered;
-use futures_util::{SinkExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
 use tokio::time::sleep;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use weida_bridge::RouteId;
 use weida_bridge::cluster::{Channel, LatestChannels, PRIMARY_SHARD};
 
@@ -48,12 +46,12 @@ pub(super) fn service_name(offer: u64) -> String {
 }
 
 impl Directory {
-    /// Lists the active `routes` of shard 0. Calls `start` for each new offer, with a token that is
-    /// cancelled when the offer ends.
+    /// Lists the active `routes` of shard 0. Calls `start` for each new offer, and drops the
+    /// returned guard when the offer ends.
     pub(super) fn offer(
         &mut self,
         routes: &[Arc<RouteHandle>],
-        mut start: impl FnMut(u64, &RouteHandle, CancellationToken),
+        mut start: impl FnMut(u64, &RouteHandle) -> DropGuard,
     ) {
         let identities =
             Vec::from_iter(routes.iter().map(|route| RouteIdentity::of(route.config())));
@@ -65,9 +63,8 @@ impl Directory {
                     (offer, guard)
                 }
                 _ => {
-                    let (offer, ended) = (rand::random(), CancellationToken::new());
-                    start(offer, route, ended.clone());
-                    (offer, ended.drop_guard())
+                    let offer = rand::random();
+                    (offer, start(offer, route))
                 }
             };
             self.list.push((identity, offer));
@@ -112,17 +109,11 @@ impl ShardForwarder {
     }
 
     /// Sends the list to each shard that connects, and again after every reload.
-    pub(super) async fn send_lists(self: Arc<Self>) -> Infallible {
+    pub(super) async fn send_lists(self: Arc<Self>) {
         let latest = LatestChannels::<()>::new(self.network.shards(), VERSION);
-        let mut channels = self.network.listen(PRIMARY_SHARD, LIST_SERVICE);
-        let mut sessions = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                Some(channel) = channels.recv() => sessions.push(self.send_list(channel, &latest)),
-                Some(_) = sessions.next() => {}
-                else => return std::future::pending().await,
-            }
-        }
+        let channels = self.network.listen(PRIMARY_SHARD, LIST_SERVICE);
+        let send = |channel| self.send_list(channel, &latest).map(drop);
+        channels.for_each_concurrent(None, send).await;
     }
 
     async fn send_list(&self, channel: Channel, latest: &LatestChannels<()>) -> Option<()> {
@@ -143,8 +134,8 @@ impl ShardForwarder {
         }
     }
 
-    /// Follows the list of shard 0.
-    pub(super) async fn receive_lists(self: Arc<Self>) -> Infallible {
+    /// Follows the list of shard 0. Never returns.
+    pub(super) async fn receive_lists(self: Arc<Self>) {
         loop {
             let channel =
                 (self.network).connect_from(self.shard, PRIMARY_SHARD, LIST_SERVICE, VERSION);

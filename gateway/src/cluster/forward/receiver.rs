@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
-use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 use futures_util::{SinkExt, StreamExt as _};
 use parking_lot::Mutex;
@@ -22,9 +21,10 @@ use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Ack, AckAction, AckTag, DeliveryId, DropCause, Outcome, SourceHandle};
 
 use super::directory::service_name;
-use super::wire::{self, BATCH_FRAMES, Reader, Request, Response, SenderKey, VERSION, Writer};
+use super::wire::{self, BATCH_FRAMES, Request, Response, SenderKey, VERSION};
 
-/// Serves an offer until it has `ended`, or until the shutdown begins with `closing`.
+/// Serves an offer until it has `ended`. That token is a child of `closing`, which is cancelled
+/// when the shutdown begins.
 pub(super) async fn run(
     network: Arc<ShardNetwork>,
     offer: u64,
@@ -33,22 +33,10 @@ pub(super) async fn run(
     closing: CancellationToken,
 ) {
     let latest = LatestChannels::new(network.shards(), VERSION);
-    let mut channels = network.listen(PRIMARY_SHARD, &service_name(offer));
-    let mut sessions = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            Some(channel) = channels.recv() => {
-                sessions.push(serve(channel, &ends, &latest, &ended, &closing));
-            }
-            Some(result) = sessions.next() => if let Some(Err(error)) = result {
-                debug!(route = %ends.engine().id(), %error, "channel from another shard ended");
-            },
-            () = ended.cancelled() => break,
-            () = closing.cancelled() => break,
-        }
-    }
-    drop(channels);
-    while sessions.next().await.is_some() {}
+    let channels = network.listen(PRIMARY_SHARD, &service_name(offer));
+    let channels = channels.take_until(ended.cancelled());
+    let serve = |channel| serve(channel, &ends, &latest, &ended, &closing);
+    channels.for_each_concurrent(None, serve).await;
 }
 
 async fn serve(
@@ -57,28 +45,29 @@ async fn serve(
     latest: &LatestChannels<()>,
     ended: &CancellationToken,
     closing: &CancellationToken,
-) -> Option<io::Result<()>> {
+) {
     // The messages of the shard's previous channel leave the route first, or they could follow
     // later ones.
-    let accepted = closing
-        .run_until_cancelled(latest.accept(channel))
-        .await??;
-    let (reader, writer) = wire::framed(accepted.channel);
-    let exchange = exchange(reader, writer, Senders::new(ends.clone()), ended, closing);
+    let Some(Some(accepted)) = closing.run_until_cancelled(latest.accept(channel)).await else {
+        return;
+    };
+    let exchange = exchange(accepted.channel, Senders::new(ends.clone()), ended, closing);
     tokio::select! {
         biased;
-        () = accepted.replaced.cancelled() => None,
-        result = exchange => Some(result),
+        () = accepted.replaced.cancelled() => {}
+        result = exchange => if let Err(error) = result {
+            debug!(route = %ends.engine().id(), %error, "channel from another shard ended");
+        },
     }
 }
 
 async fn exchange(
-    reader: Reader,
-    mut writer: Writer,
+    channel: Channel,
     mut senders: Senders,
     ended: &CancellationToken,
     closing: &CancellationToken,
 ) -> io::Result<()> {
+    let (reader, mut writer) = wire::framed(channel);
     let (mut batches, mut closing) = (reader.ready_chunks(BATCH_FRAMES), pin!(closing.cancelled()));
     let (mut acks, mut ended) = (Vec::new(), pin!(ended.cancelled()));
     while senders.is_reading || !senders.pending.is_empty() {

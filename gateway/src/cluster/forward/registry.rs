@@ -10,7 +10,7 @@ use weida_bridge::adapter::{DrainPhases, Process};
 use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_bridge::{BoxFuture, TaskScope};
 
-use super::{STOP_GRACE, ShardForwarder, receiver};
+use super::{STOP_GRACE, ShardForwarder, receiver, spawn_until};
 use crate::config::Config;
 use crate::route::RouteHandle;
 use crate::route::registry::{EngineKey, Forwarder, ForwarderSlot, RouteRegistry, RouteSet};
@@ -42,19 +42,16 @@ impl Forwarder for ShardForwarder {
         tasks: &mut TaskScope,
     ) {
         let (shared, name) = (Arc::clone(route.shared()), route.spool_name().clone());
-        tasks.spawn(self.send(
-            shared,
-            name,
-            stop_components.clone(),
-            registry.close.clone(),
-        ));
+        let (stop_components, close_routes) = (stop_components.clone(), registry.close.clone());
+        tasks.spawn(self.send(shared, name, stop_components, close_routes));
     }
 
     fn update(self: Arc<Self>, registry: &RouteRegistry, tasks: &mut TaskScope) {
         let stop_sources = registry.process().shared::<DrainPhases>().sources_token();
-        let receive = |offer, route: &RouteHandle, ended| {
+        let receive = |offer, route: &RouteHandle| {
+            let ended = stop_sources.child_token();
             let (network, ends) = (Arc::clone(&self.network), route.ends().clone());
-            let receive = receiver::run(network, offer, ends, ended, stop_sources.clone());
+            let receive = receiver::run(network, offer, ends, ended.clone(), stop_sources.clone());
             let close_routes = registry.close.clone();
             tasks.spawn(async move {
                 tokio::select! {
@@ -62,6 +59,7 @@ impl Forwarder for ShardForwarder {
                     () = close_routes.cancelled().then(|()| sleep(STOP_GRACE)) => {}
                 }
             });
+            ended.drop_guard()
         };
         let is_primary = self.shard.index == PRIMARY_SHARD;
         self.directory.send_modify(|directory| match is_primary {
@@ -69,23 +67,12 @@ impl Forwarder for ShardForwarder {
             false => directory.set_routes(registry.running()),
         });
         self.start_listing.call_once(|| {
-            let (stop, lists) = match is_primary {
-                true => {
-                    let reports = Arc::clone(&self).report_backlogs();
-                    tasks.spawn(
-                        stop_sources
-                            .clone()
-                            .run_until_cancelled_owned(reports)
-                            .map(|_| ()),
-                    );
-                    (stop_sources, Arc::clone(&self).send_lists().boxed())
-                }
-                false => (
-                    registry.close.clone(),
-                    Arc::clone(&self).receive_lists().boxed(),
-                ),
-            };
-            tasks.spawn(stop.run_until_cancelled_owned(lists).map(|_| ()));
+            if is_primary {
+                spawn_until(tasks, &stop_sources, Arc::clone(&self).report_backlogs());
+                spawn_until(tasks, &stop_sources, Arc::clone(&self).send_lists());
+            } else {
+                spawn_until(tasks, &registry.close, Arc::clone(&self).receive_lists());
+            }
         });
     }
 
@@ -109,8 +96,7 @@ impl Forwarder for ShardForwarder {
         }
         route.engine().set_paused(true);
         let forward = Box::pin(Arc::clone(route).forward_stored(local));
-        let forward = registry.close.clone().run_until_cancelled_owned(forward);
-        tasks.spawn(async move { forward.await.unwrap_or_default() });
+        spawn_until(tasks, &registry.close, forward);
     }
 
     fn hold_moved<'a>(

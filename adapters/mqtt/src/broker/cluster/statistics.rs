@@ -3,9 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 use weida_bridge::cluster::Channel;
@@ -35,16 +34,9 @@ impl LocalShard {
 
     /// Sends the counts of `groups` to the other shards, each of which has one request at a time.
     pub(crate) async fn serve_counts(&self, groups: impl Fn() -> Vec<SysTopics>) {
-        let mut channels = self.network.listen(self.shard.index, SERVICE);
-        let mut answers = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                biased;
-                Some(_) = answers.next() => {}
-                Some(channel) = channels.recv() => answers.push(answer(channel, groups())),
-                else => return,
-            }
-        }
+        let channels = self.network.listen(self.shard.index, SERVICE);
+        let serve = |channel| answer(channel, groups()).map(drop);
+        channels.for_each_concurrent(None, serve).await;
     }
 }
 

@@ -8,8 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::cluster::{Channel, ServiceListener};
@@ -65,18 +64,10 @@ async fn fetch(mesh: &MeshState, channel: Channel) -> io::Result<()> {
     Ok(())
 }
 
-/// Answers the other shards, each of which has one request at a time. Never returns.
-pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: ServiceListener) {
-    let mut answers = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            biased;
-            // The other shard repeats a request that has failed.
-            Some(_) = answers.next() => {}
-            Some(channel) = channels.recv() => answers.push(answer(&mesh, channel)),
-            else => return std::future::pending().await,
-        }
-    }
+/// Answers the other shards, each of which has one request at a time, and repeats it if it fails.
+pub(super) async fn accept(mesh: Arc<MeshState>, channels: ServiceListener) {
+    let serve = |channel| answer(&mesh, channel).map(drop);
+    channels.for_each_concurrent(None, serve).await;
 }
 
 async fn answer(mesh: &MeshState, channel: Channel) -> io::Result<()> {
