@@ -46,7 +46,7 @@ use tracing::error;
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
 #[cfg(feature = "cluster")]
-pub use self::forward::{ForwardHandle, ForwardedItem};
+pub use self::forward::{DiscardedMessages, ForwardHandle, ForwardHeader, ForwardedItem};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{

@@ -8,6 +8,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use serde::{Deserialize, Serialize};
+
 use super::state::RouteCore;
 use super::{AckAction, ConnectionState, DeliveryId, Engine, Instant};
 use crate::message::envelope::Envelope;
@@ -16,30 +18,36 @@ use crate::message::outcome::{DropCause, Outcome, Reason};
 /// A message or notice for the route on shard 0.
 #[derive(Debug)]
 pub enum ForwardedItem {
-    /// A message.
-    Message {
-        /// The ID to complete the message with.
-        id: DeliveryId,
-        /// The message, as its source pushed it.
-        envelope: Arc<Envelope>,
-        /// The arguments of [`SourceHandle::reject`](super::SourceHandle::reject).
-        rejection: Option<(DropCause, Reason)>,
-        /// Whether the message comes from a [replay source](super::RouteEnds::replay_source).
-        is_replay: bool,
-        /// See [`SourceHandle::set_spool_when_slow`](super::SourceHandle::set_spool_when_slow).
-        spool_when_slow: bool,
-    },
+    /// A message, as its source pushed it.
+    Message(ForwardHeader, Arc<Envelope>),
     /// The source of this message, which is in flight, has enabled `spool_when_slow`.
     SpoolWhenSlow(Arc<Envelope>),
-    /// Messages that ended here, for the counters of the route on shard 0.
-    Discarded {
-        /// Their outcome.
-        outcome: Outcome,
-        /// Their number.
-        messages: u64,
-        /// The size of their payloads.
-        bytes: u64,
-    },
+    /// Messages that ended here.
+    Discarded(DiscardedMessages),
+}
+
+/// The instructions for the route on shard 0 that accompany a message.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ForwardHeader {
+    /// The ID to complete the message with.
+    pub id: DeliveryId,
+    /// The arguments of [`SourceHandle::reject`](super::SourceHandle::reject).
+    pub rejection: Option<(DropCause, Reason)>,
+    /// Whether the message comes from a [replay source](super::RouteEnds::replay_source).
+    pub is_replay: bool,
+    /// See [`SourceHandle::set_spool_when_slow`](super::SourceHandle::set_spool_when_slow).
+    pub spool_when_slow: bool,
+}
+
+/// Messages that ended in a forwarding engine, for the counters of the route on shard 0.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DiscardedMessages {
+    /// Their outcome.
+    pub outcome: Outcome,
+    /// Their number.
+    pub messages: u64,
+    /// The size of their payloads.
+    pub bytes: u64,
 }
 
 /// Receives the messages of a forwarding engine, under all of its configurations.

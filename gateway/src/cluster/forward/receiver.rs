@@ -138,16 +138,8 @@ impl Senders {
 
     fn handle(&mut self, request: Request<'_>, now: Instant) -> io::Result<()> {
         match request {
-            Request::Message {
-                id,
-                sender,
-                spool_when_slow,
-                rejection,
-                message,
-            } => {
-                let envelope = message
-                    .into_envelope(now)
-                    .ok_or(io::ErrorKind::InvalidData)?;
+            Request::Message(header, sender, message) => {
+                let envelope = message.into_envelope(now)?;
                 let (source, _) = self.active.entry(sender).or_insert_with(|| {
                     let source = match sender {
                         SenderKey::Client(_) => self.ends.source(),
@@ -156,13 +148,13 @@ impl Senders {
                     let waker = SenderWaker(sender, Arc::clone(&self.woken));
                     (source, Arc::new(waker).into())
                 });
-                if spool_when_slow {
+                if header.spool_when_slow {
                     source.set_spool_when_slow(true);
                 }
                 self.next_tag += 1;
-                self.pending.insert(self.next_tag, id);
+                self.pending.insert(self.next_tag, header.id);
                 let tag = Some(self.next_tag);
-                match rejection {
+                match header.rejection {
                     Some((cause, reason)) => source.reject(tag, envelope, cause, reason),
                     None => source.push(tag, envelope),
                 }
@@ -176,11 +168,10 @@ impl Senders {
                     source.set_spool_when_slow(true);
                 }
             }
-            Request::Discarded {
-                outcome,
-                messages,
-                bytes,
-            } => self.ends.engine().discard_many(messages, bytes, &outcome),
+            Request::Discarded(discarded) => {
+                let engine = self.ends.engine();
+                engine.discard_many(discarded.messages, discarded.bytes, &discarded.outcome);
+            }
             Request::Close => self.is_reading = false,
         }
         Ok(())

@@ -16,12 +16,12 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use weida_bridge::cluster::Channel;
-use weida_bridge::engine::ForwardedItem;
-use weida_bridge::{AckAction, DeliveryId, DropCause, Envelope, Outcome, Reason};
+use weida_bridge::engine::{DiscardedMessages, ForwardHeader, ForwardedItem};
+use weida_bridge::{AckAction, DeliveryId, Envelope, Outcome};
 
 use crate::storage::MessageRow;
 
-pub(super) const VERSION: u64 = 3;
+pub(super) const VERSION: u64 = 4;
 /// The most frames that are handled at once.
 pub(super) const BATCH_FRAMES: usize = 256;
 /// The largest `max_message_bytes`, and space for the rest of a message.
@@ -61,19 +61,9 @@ fn invalid(error: postcard::Error) -> io::Error {
 /// The wire form of [`ForwardedItem`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request<'a> {
-    Message {
-        id: DeliveryId,
-        sender: SenderKey,
-        spool_when_slow: bool,
-        rejection: Option<(DropCause, Reason)>,
-        message: Box<Message<'a>>,
-    },
+    Message(ForwardHeader, SenderKey, Box<Message<'a>>),
     SpoolWhenSlow(SenderKey),
-    Discarded {
-        outcome: Outcome,
-        messages: u64,
-        bytes: u64,
-    },
+    Discarded(DiscardedMessages),
     /// The last request. The receiver returns the remaining results, and then closes the channel.
     Close,
 }
@@ -115,32 +105,16 @@ pub(super) struct Message<'a> {
 impl<'a> Request<'a> {
     pub(super) fn new(item: &'a ForwardedItem, now: Instant) -> Self {
         match item {
-            ForwardedItem::Message {
-                id,
-                envelope,
-                rejection,
-                is_replay,
-                spool_when_slow,
-            } => Self::Message {
-                id: *id,
-                sender: match is_replay {
+            ForwardedItem::Message(header, envelope) => {
+                let sender = match header.is_replay {
                     true => SenderKey::Replay,
                     false => SenderKey::of(envelope),
-                },
-                spool_when_slow: *spool_when_slow,
-                rejection: rejection.clone(),
-                message: Box::new(Message::new(envelope, now)),
-            },
+                };
+                let message = Box::new(Message::new(envelope, now));
+                Self::Message(header.clone(), sender, message)
+            }
             ForwardedItem::SpoolWhenSlow(envelope) => Self::SpoolWhenSlow(SenderKey::of(envelope)),
-            ForwardedItem::Discarded {
-                outcome,
-                messages,
-                bytes,
-            } => Self::Discarded {
-                outcome: outcome.clone(),
-                messages: *messages,
-                bytes: *bytes,
-            },
+            ForwardedItem::Discarded(discarded) => Self::Discarded(discarded.clone()),
         }
     }
 }
@@ -159,7 +133,7 @@ impl<'a> Message<'a> {
 
     /// Rebuilds the message. `accepts_several_replies` is not forwarded, so a request gets only one
     /// reply.
-    pub(super) fn into_envelope(self, now: Instant) -> Option<Envelope> {
+    pub(super) fn into_envelope(self, now: Instant) -> io::Result<Envelope> {
         let instant = |timestamp: u64| {
             let span = Duration::from_micros(timestamp.abs_diff(NOW));
             match timestamp < NOW {
@@ -168,12 +142,13 @@ impl<'a> Message<'a> {
             }
             .unwrap_or(now)
         };
-        let mut envelope = self.row.envelope_with_instants(instant, true)?;
+        let envelope = self.row.envelope_with_instants(instant, true);
+        let mut envelope = envelope.ok_or(io::ErrorKind::InvalidData)?;
         envelope.redeliverable = self.redeliverable;
         if let Some((session, client)) = envelope.session.as_mut().zip(self.client) {
             let session = Arc::make_mut(session);
             (session.client_id, session.address) = client;
         }
-        Some(envelope)
+        Ok(envelope)
     }
 }

@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use super::admit::Admission;
 use super::{Entry, PendingMessage, RouteCore, SourceId, SourceOptions, State};
 use crate::engine::settings::Overflow;
-use crate::engine::{AckAction, ConnectionState, DeliveryId, ForwardedItem};
+use crate::engine::{
+    AckAction, ConnectionState, DeliveryId, DiscardedMessages, ForwardHeader, ForwardedItem,
+};
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 
 impl RouteCore {
@@ -64,35 +66,31 @@ impl RouteCore {
     /// Records messages that have ended without a result from the route on shard 0.
     pub(super) fn forward_count(&mut self, count: u64, payload_bytes: u64, ended: &Outcome) {
         for notice in &mut self.notices {
-            if let ForwardedItem::Discarded {
-                outcome,
-                messages,
-                bytes,
-            } = notice
-                && outcome == ended
+            if let ForwardedItem::Discarded(discarded) = notice
+                && discarded.outcome == *ended
             {
-                *messages += count;
-                *bytes += payload_bytes;
+                discarded.messages += count;
+                discarded.bytes += payload_bytes;
                 return;
             }
         }
-        self.notices.push(ForwardedItem::Discarded {
+        let discarded = DiscardedMessages {
             outcome: ended.clone(),
             messages: count,
             bytes: payload_bytes,
-        });
+        };
+        self.notices.push(ForwardedItem::Discarded(discarded));
     }
 
     pub(crate) fn lost_unforwarded(&self) -> u64 {
         let lost = self.notices.iter().map(|notice| match notice {
-            ForwardedItem::Discarded {
-                outcome: Outcome::Dropped(DropCause::Shutdown) | Outcome::Indeterminate,
-                messages,
-                ..
-            } => *messages,
-            ForwardedItem::Discarded { .. }
-            | ForwardedItem::Message { .. }
-            | ForwardedItem::SpoolWhenSlow(_) => 0,
+            ForwardedItem::Discarded(discarded) => match discarded.outcome {
+                Outcome::Dropped(DropCause::Shutdown) | Outcome::Indeterminate => {
+                    discarded.messages
+                }
+                _ => 0,
+            },
+            ForwardedItem::Message(..) | ForwardedItem::SpoolWhenSlow(_) => 0,
         });
         lost.sum()
     }
@@ -143,16 +141,16 @@ impl RouteCore {
                 dedup_id: None,
             };
             let source = entry.source.map(|(id, _)| &self.sources[id]);
-            out.push(ForwardedItem::Message {
+            let header = ForwardHeader {
                 id: DeliveryId { serial, index },
-                envelope: Arc::clone(&entry.envelope),
                 rejection: match entry.verdict.as_deref() {
                     Some((Outcome::Dropped(cause), reason)) => Some((*cause, reason.clone())),
                     Some(_) | None => None,
                 },
                 is_replay: entry.is_replay,
                 spool_when_slow: source.is_some_and(|source| source.options.spool_when_slow),
-            });
+            };
+            out.push(ForwardedItem::Message(header, Arc::clone(&entry.envelope)));
         }
     }
 
