@@ -70,13 +70,6 @@ pub struct Shard {
     pub epoch: u64,
 }
 
-/// The storage that the shards of a cluster use for what passes between them.
-#[derive(Debug)]
-pub struct ClusterStorage {
-    /// For each shard, its own connection to the log of [`LogPart::Filters`].
-    pub filter_logs: Vec<Arc<dyn ReplicatedLog>>,
-}
-
 /// The traits of a [`Channel`].
 pub trait ChannelIo: AsyncRead + AsyncWrite + Send + Sync + Unpin + fmt::Debug {}
 
@@ -143,8 +136,9 @@ pub struct ShardNetwork {
     shards: usize,
     services: Arc<Services>,
     dialer: OnceLock<Arc<dyn ShardDialer>>,
-    /// It must be set before a shard starts, or the shard cannot confirm subscriptions.
-    pub storage: OnceLock<ClusterStorage>,
+    /// For each shard, its own connection to the log of [`LogPart::Filters`]. They must be set
+    /// before a shard starts, or the shard cannot confirm subscriptions.
+    pub filter_logs: OnceLock<Vec<Arc<dyn ReplicatedLog>>>,
 }
 
 impl ShardNetwork {
@@ -155,7 +149,7 @@ impl ShardNetwork {
             shards,
             services: Arc::default(),
             dialer: OnceLock::new(),
-            storage: OnceLock::new(),
+            filter_logs: OnceLock::new(),
         })
     }
 
@@ -187,10 +181,8 @@ impl ShardNetwork {
     /// Returns the queue of a service that this process offers. Do not keep it after sending.
     #[must_use]
     pub fn service(&self, shard: usize, service: &str) -> Option<mpsc::Sender<Channel>> {
-        self.services
-            .lock()
-            .get(&(shard, service.to_owned()))
-            .cloned()
+        let key = (shard, service.to_owned());
+        self.services.lock().get(&key).cloned()
     }
 
     /// Opens a channel to a service, waiting for as long as no gateway offers it.

@@ -37,7 +37,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
-use weida_bridge::cluster::{ClusterStorage, LogError, LogPart, ReplicatedLog, ShardNetwork};
+use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog, ShardNetwork};
 use weida_bridge::store::key_hash;
 use weida_cluster::{ClusterError, ClusterStatus, Coordinator, Profile, retry};
 use zeroize::Zeroizing;
@@ -211,11 +211,9 @@ impl Cluster {
 
     fn network(&self) -> Result<Arc<ShardNetwork>, ClusterError> {
         let logs = (0..self.shards).map(|_| self.log(LogPart::Filters));
-        let storage = ClusterStorage {
-            filter_logs: logs.collect::<Result<_, _>>()?,
-        };
+        let logs = logs.collect::<Result<_, _>>()?;
         let network = ShardNetwork::new(self.shards);
-        network.storage.get_or_init(|| storage);
+        network.filter_logs.get_or_init(|| logs);
         Ok(network)
     }
 

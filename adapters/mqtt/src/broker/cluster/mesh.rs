@@ -106,9 +106,8 @@ impl Mesh {
         this.spawn(comparison::accept(mesh(), listen(comparison::SERVICE)));
         this.spawn(shares::balance(mesh(), unclaimed));
         this.spawn(tick(Arc::clone(peers)));
-        if let Some(storage) = network.storage.get() {
-            let log = Arc::clone(&storage.filter_logs[shard.index]);
-            this.spawn(filter_log::run(mesh(), log));
+        if let Some(logs) = network.filter_logs.get() {
+            this.spawn(filter_log::run(mesh(), Arc::clone(&logs[shard.index])));
         }
         for other in peers.others() {
             this.spawn(sender::run(mesh(), other));

@@ -25,8 +25,7 @@ use tokio_util::task::TaskTracker;
 use weida_bridge::adapter::Process;
 use weida_bridge::cluster::testing::MemoryLog;
 use weida_bridge::cluster::{
-    Channel, ClusterContext, ClusterStorage, LogError, ReplicatedLog, Shard, ShardDialer,
-    ShardNetwork, shard_of,
+    Channel, ClusterContext, LogError, ReplicatedLog, Shard, ShardDialer, ShardNetwork, shard_of,
 };
 use weida_bridge::config::Count;
 use weida_bridge::store::{Batch, KeyRange, StoreStats, Write};
@@ -585,9 +584,8 @@ impl Cluster {
             Port::new(world, &node, shard)
         });
         network.set_dialer(port(0));
-        network.storage.get_or_init(|| ClusterStorage {
-            filter_logs: (0..SHARDS).map(|shard| port(shard) as _).collect(),
-        });
+        let logs = (0..SHARDS).map(|shard| port(shard) as _).collect();
+        network.filter_logs.get_or_init(|| logs);
         let mut process = Process::default();
         let is_cluster = world.state().is_cluster;
         match is_cluster {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use weida_bridge::cluster::testing::MemoryLog;
 use weida_bridge::cluster::{
-    ClusterContext, ClusterStorage, LogError, ReplicatedLog, Shard, ShardNetwork, shard_of,
+    ClusterContext, LogError, ReplicatedLog, Shard, ShardNetwork, shard_of,
 };
 use weida_bridge::{BoxFuture, MemoryRouteTable, RouteTable, Store};
 use weida_mqtt::config::Config;
@@ -68,12 +68,8 @@ impl TestCluster {
         let (network, log) = (ShardNetwork::new(shards), Arc::new(MemoryLog::default()));
         let connect = |_| Arc::new(LogConnection(Arc::clone(&log), AtomicBool::new(false)));
         let log_connections = Vec::from_iter((0..shards).map(connect));
-        network.storage.get_or_init(|| ClusterStorage {
-            filter_logs: log_connections
-                .iter()
-                .map(|log| Arc::clone(log) as _)
-                .collect(),
-        });
+        let logs = log_connections.iter().map(|log| Arc::clone(log) as _);
+        network.filter_logs.get_or_init(|| logs.collect());
         Self {
             front: start_front_end(&config, &network, Arc::new(MemoryRouteTable::new())).await,
             network,
