@@ -199,10 +199,8 @@ impl Coordinator {
         (shared.coordinator.status).send_modify(|status| status.checkpoints = checkpoints);
         // A gateway that may still be serving must not delay its error.
         if (result.is_ok() || !driver.has_joined) && shared.roster.lock().has_announced {
-            shared
-                .roster
-                .lock()
-                .set_own(GatewayPhase::Silent, Vec::new());
+            let phase = GatewayPhase::Silent;
+            shared.roster.lock().set_own(phase, Vec::new());
             shared.urgent.notify_one();
             drop(timeout(LEFT_TIMEOUT, announcer).await);
         }

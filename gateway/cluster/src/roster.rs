@@ -117,12 +117,8 @@ impl Roster {
     /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
     pub(crate) fn set_own(&mut self, phase: GatewayPhase, shards: Vec<ShardReport>) {
         let key = |shard: &ShardReport| {
-            (
-                shard.index,
-                shard.role,
-                shard.problem.is_some(),
-                shard.is_lost,
-            )
+            let has_problem = shard.problem.is_some();
+            (shard.index, shard.role, has_problem, shard.is_lost)
         };
         self.is_urgent |=
             phase != self.own.phase || !shards.iter().map(key).eq(self.own.shards.iter().map(key));

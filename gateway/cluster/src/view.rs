@@ -232,10 +232,8 @@ impl<'a> View<'a> {
     }
 
     fn shard_status(&self, index: usize) -> ShardView {
-        let (owner, followers) = (
-            self.shards[index].owner,
-            self.shards[index].followers.iter(),
-        );
+        let shard = &self.shards[index];
+        let (owner, followers) = (shard.owner, shard.followers.iter());
         let own = followers.clone().find(|(at, _)| self.is_self(*at));
         let standby = own.or_else(|| followers.max_by_key(|(_, report)| is_caught_up(report)));
         let reports = owner.map(|owner| owner.1).into_iter();
@@ -245,14 +243,9 @@ impl<'a> View<'a> {
             None => reports.clone().map(|report| report.position).max(),
         };
         let copy = |member: &Announcement| member.checkpoints.get(index)?.copy;
-        let running = self
-            .members
-            .iter()
-            .filter(|member| member.1 != Health::Silent);
-        let latest = running
-            .map(|member| member.0)
-            .max_by_key(|member| copy(member));
-        let latest = latest.filter(|_| self.is_lost(index));
+        let running = (self.members.iter()).filter(|(_, health)| *health != Health::Silent);
+        let latest = running.max_by_key(|(member, _)| copy(member));
+        let latest = latest.map(|(member, _)| *member).filter(|_| shard.is_lost);
         let later = latest.filter(|latest| copy(latest) > copy(self.own));
         let lost = latest.map(|latest| {
             format!(
@@ -268,7 +261,7 @@ impl<'a> View<'a> {
             position: position.unwrap_or(0),
             lag: standby.map_or(0, |(_, report)| report.lag),
             problem: lost.or_else(|| reports.find_map(|report| report.problem.clone())),
-            is_lost: self.is_lost(index),
+            is_lost: shard.is_lost,
             later_copy: later.map(|later| later.profile.name.clone()),
         }
     }

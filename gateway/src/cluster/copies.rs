@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,17 +89,12 @@ impl LocalCopies {
         }
     }
 
-    /// Waits until the selected copies have no users, and then calls [`sweep`](Self::sweep).
-    pub(super) async fn close(&self, is_selected: impl Fn(usize) -> bool) -> io::Result<()> {
+    /// Calls [`sweep`](Self::sweep) until it has closed the copies of `shards`.
+    pub(super) async fn close(&self, shards: Range<usize>) -> io::Result<()> {
         let close = async {
             loop {
-                let copies = self.clone();
-                let swept = spawn_blocking(move || copies.sweep()).await??;
-                let mut is_open = false;
-                for (_, result) in (0..).zip(swept).filter(|(shard, _)| is_selected(*shard)) {
-                    is_open |= result?;
-                }
-                if !is_open {
+                let (copies, shards) = (self.clone(), shards.clone());
+                if spawn_blocking(move || copies.sweep(shards)).await?? {
                     return Ok(());
                 }
                 sleep(CLOSE_INTERVAL).await;
@@ -113,31 +109,33 @@ impl LocalCopies {
             sleep(SWEEP_INTERVAL).await;
             let copies = self.clone();
             // After a failure, the next search tries again.
-            drop(spawn_blocking(move || copies.sweep()).await);
+            drop(spawn_blocking(move || copies.sweep(0..0)).await);
         }
     }
 
     /// Closes the copies without users, saves the checkpoints, and removes the closed copies that
-    /// have none. Returns for each shard whether its copy is still open, or why it could not be
-    /// moved. This blocks.
-    fn sweep(&self) -> io::Result<Vec<io::Result<bool>>> {
+    /// have none. Returns whether the copies of `shards` are closed, or why one of them could not
+    /// be moved. This blocks.
+    fn sweep(&self, shards: Range<usize>) -> io::Result<bool> {
         let State { saved, stores } = &mut *self.state.lock();
-        let (mut latest, mut results) = (self.status.borrow().checkpoints.clone(), Vec::new());
+        let (mut latest, mut moved) = (self.status.borrow().checkpoints.clone(), Ok(()));
         for (shard, store) in stores.iter_mut().enumerate() {
             store.take_if(|(store, _)| Arc::strong_count(store) == 1);
             let (copy, next) = (saved[shard].copy, &mut latest[shard]);
             let is_replaced = copy.is_some_and(|copy| copy.generation != next.known.generation);
-            let mut result = Ok(store.is_some());
             // Only the saved checkpoint shows that the copy must be kept, so it stays until the move.
             if is_replaced
                 && store.is_none()
                 && next.copy.is_none()
                 && let Err(error) = self.move_to_replaced(shard)
             {
-                let problem = format!("cannot move the replaced copy of shard {shard}: {error}");
-                (next.copy, result) = (copy, Err(io::Error::new(error.kind(), problem)));
+                next.copy = copy;
+                if shards.contains(&shard) {
+                    let problem =
+                        format!("cannot move the replaced copy of shard {shard}: {error}");
+                    moved = Err(io::Error::new(error.kind(), problem));
+                }
             }
-            results.push(result);
         }
         // A partly deleted copy must not count as complete after a crash, so this comes first.
         if *saved != latest {
@@ -150,7 +148,7 @@ impl LocalCopies {
             // After a failure, the next sweep tries again.
             drop(fs::remove_dir_all(self.cluster.copy(shard).path));
         }
-        Ok(results)
+        moved.map(|()| stores[shards].iter().all(Option::is_none))
     }
 
     /// Keeps a closed copy whose log an operator has replaced, possibly with less than the copy has.
@@ -189,9 +187,9 @@ impl ShardStorage for LocalCopies {
     }
 
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
-        let (copies, is_shard) = (self.clone(), move |other| other == shard);
+        let copies = self.clone();
         let open = async move {
-            copies.close(is_shard).await?;
+            copies.close(shard..shard + 1).await?;
             spawn_blocking(move || copies.create(shard)).await?
         };
         Box::pin(async move { Ok(open.await.map_err(StoreError::Io)?) })

@@ -64,11 +64,9 @@ impl Membership for Member {
     fn view(&self) -> ClusterView {
         let status = self.status.borrow().clone();
         let (mut gateways, mut shards) = (status.gateways.clone(), status.shards.clone());
-        for gateway in gateways
-            .iter_mut()
-            .filter(|gateway| gateway.problem.is_none())
-        {
-            gateway.problem = notes::difference(&status, gateway);
+        for gateway in &mut gateways {
+            let difference = notes::difference(&status, gateway);
+            gateway.problem = gateway.problem.take().or(difference);
         }
         for shard in (shards.iter_mut()).filter(|shard| self.is_unreachable(shard.index)) {
             shard.problem.get_or_insert_with(|| UNREACHABLE.to_owned());
@@ -150,13 +148,9 @@ impl Membership for Member {
         }
         for gateway in &status.gateways {
             if gateway.state == Running {
-                let difference = notes::difference(&status, gateway);
-                observe(
-                    "gateway_unreachable",
-                    &gateway.name,
-                    gateway.problem.clone(),
-                );
-                observe("configuration_differs", &gateway.name, difference);
+                let (name, difference) = (&gateway.name, notes::difference(&status, gateway));
+                observe("gateway_unreachable", name, gateway.problem.clone());
+                observe("configuration_differs", name, difference);
             }
         }
         // If a shard is down for all gateways, a balancer gains nothing by avoiding this one.

@@ -119,13 +119,8 @@ impl Cluster {
         let (status, observed) = watch::channel(ClusterStatus::default());
         status.send_modify(|status| status.checkpoints = self.saved_checkpoints());
         let addresses = address::choose(&self.config, &self.settings).await;
-        let transport = Transport::start(
-            &self.settings,
-            addresses,
-            identity,
-            &network,
-            observed.clone(),
-        );
+        let (settings, members) = (&self.settings, observed.clone());
+        let transport = Transport::start(settings, addresses, identity, &network, members);
         let transport = Box::pin(transport).await?;
         let mut profile = self.profile(&resources, startup.admin.address())?;
         (profile.address, profile.lock_id) = (Some(transport.address.clone()), data_dir.lock_id());
@@ -197,7 +192,7 @@ impl Cluster {
             transport.close().await;
         }
         // The next start finds the copies and the checkpoints that were last saved.
-        drop(copies.close(|_| true).await);
+        drop(copies.close(0..self.shards).await);
         result
             .unwrap_or_else(|lost| Err(lost.into()))
             .map_err(|mut error| {
@@ -226,12 +221,10 @@ impl Cluster {
         let key = pem.rsplit("-----BEGIN").next().unwrap_or_default();
         let secret = key_hash(&[b"login throttle", key.as_bytes()]);
         state.bans().security().set_throttle_secret(secret);
+        let fingerprint = state.fingerprint().to_string();
         let settings = [
             ("`gateway.name`", config.gateway.name.clone()),
-            (
-                "the key in `identity.key_file`",
-                state.fingerprint().to_string(),
-            ),
+            ("the key in `identity.key_file`", fingerprint),
             ("`cluster.lease`", format!("{:?}", self.lease)),
         ];
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();

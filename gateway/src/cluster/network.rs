@@ -29,7 +29,7 @@ use weida::{
     RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 use weida_bridge::BoxFuture;
-use weida_bridge::adapter::members::GatewayPhase;
+use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
 use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
 use weida_cluster::{ClusterStatus, Links};
 
@@ -123,11 +123,9 @@ impl Transport {
         let bound_port = binding.local_addr().port();
         advertise.port.get_or_insert(bound_port);
 
-        let (tls, peers) = (ClientTls::new(trust), Mutex::default());
-        let (tls, dialer) = (
-            tls.with_identity(identity.clone()),
-            Arc::new(Dialer { status, peers }),
-        );
+        let tls = ClientTls::new(trust).with_identity(identity.clone());
+        let peers = Mutex::default();
+        let dialer = Arc::new(Dialer { status, peers });
         network.set_dialer(Arc::<Dialer>::clone(&dialer));
         let mut tasks = JoinSet::new();
         tasks.spawn(accept(replier, Arc::clone(network)));
@@ -224,10 +222,8 @@ impl Dialer {
     /// Returns the gateway that owns `shard`, unless that is this one.
     fn owner(&self, shard: usize) -> Option<Arc<Peer>> {
         let gateways = &self.status.borrow().gateways;
-        let mut owners = gateways
-            .iter()
-            .filter(|gateway| gateway.shards.contains(&shard));
-        self.peer(owners.find(|owner| !owner.is_self)?.address.as_ref()?)
+        let is_owner = |other: &&GatewayView| !other.is_self && other.shards.contains(&shard);
+        self.peer(gateways.iter().find(is_owner)?.address.as_ref()?)
     }
 
     /// Connects to each gateway that joins, and ends the channels to it as soon as it is silent.

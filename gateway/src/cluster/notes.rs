@@ -130,11 +130,8 @@ pub(crate) async fn exchange(
             }
         });
         let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();
-        own.bans = Vec::from_iter(
-            page(0)
-                .chain(page(offset.max(BAN_PAGE)))
-                .filter(|_| !is_shared),
-        );
+        let pages = page(0).chain(page(offset.max(BAN_PAGE)));
+        own.bans = Vec::from_iter(pages.filter(|_| !is_shared));
         notes.send_replace(serde_json::to_value(&own).expect("the keys are strings"));
     }
 }

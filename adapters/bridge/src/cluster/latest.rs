@@ -94,17 +94,13 @@ impl<S: Default> LatestChannels<S> {
     /// # Cancel safety
     /// This method is cancel safe, but may have ended the previous channel.
     pub async fn accept(&self, channel: Channel) -> Option<AcceptedChannel<S>> {
-        timeout(HANDSHAKE_TIMEOUT, self.handshake(channel))
-            .await
-            .ok()?
-            .ok()
+        let accepted = timeout(HANDSHAKE_TIMEOUT, self.handshake(channel)).await;
+        accepted.ok()?.ok()
     }
 
     async fn handshake(&self, mut channel: Channel) -> io::Result<AcceptedChannel<S>> {
-        let (version, shard) = (
-            channel.read_u64().await?,
-            channel.read_u64().await? as usize,
-        );
+        let version = channel.read_u64().await?;
+        let shard = channel.read_u64().await? as usize;
         let attempt = (channel.read_u64().await?, channel.read_u64().await?);
         let Some(latest) = self.shards.get(shard).filter(|_| version == self.version) else {
             warn!(version, "another gateway runs an incompatible release");

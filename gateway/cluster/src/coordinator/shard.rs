@@ -1,7 +1,5 @@
 //! The task that follows one shard, and owns it after a takeover.
 
-use std::convert::Infallible;
-use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -189,12 +187,8 @@ impl Shared {
             } else {
                 drop(shard);
             }
-            pending::<Infallible>().await
+            Ok(())
         };
-        tokio::select! {
-            biased;
-            result = run => result,
-            never = deliver => match never {},
-        }
+        tokio::try_join!(biased; run, deliver).map(drop)
     }
 }

@@ -1,6 +1,5 @@
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_bridge::adapter::members::GatewayView;
 use weida_bridge::cluster::ServiceListener;
 
 use weida_testkit::eventually;

@@ -173,7 +173,7 @@ async fn copy_of_a_replaced_log_stays_until_it_has_been_moved() {
     let start = || LocalCopies::new(&cluster, &MetricsScope::default(), observed.clone());
     let (copies, copy) = (start(), cluster.copy(1).path);
     drop(copies.open(1).await.unwrap());
-    copies.close(|_| true).await.unwrap();
+    copies.close(0..2).await.unwrap();
 
     let replaced = cluster.config.store.path.with_added_extension("replaced");
     std::fs::write(&replaced, "This file is in the way.").unwrap();
@@ -184,12 +184,12 @@ async fn copy_of_a_replaced_log_stays_until_it_has_been_moved() {
     // Neither a second attempt nor a restart deletes it, and the other shard is not affected.
     for _ in 0..2 {
         copies.open(1).await.unwrap_err();
-        copies.close(|shard| shard == 0).await.unwrap();
+        copies.close(0..1).await.unwrap();
         start().open(1).await.unwrap_err();
         assert!(copy.is_dir());
     }
     std::fs::remove_file(&replaced).unwrap();
-    start().close(|_| true).await.unwrap();
+    start().close(0..2).await.unwrap();
     assert!(replaced.join("shard-1").is_dir() && !copy.exists());
 }
 
