@@ -19,7 +19,10 @@ use crate::config::client::Broker;
 use crate::state::{ClientConnection, ClientLimits, HeartbeatAction, ServerEvent};
 use weida_net::DisconnectKind;
 
-/// Topic Alias Maximum in each direction.
+/// Maximum number of topic aliases in messages to the broker.
+///
+/// CONNECT allows the broker none. After a reconnect, Artemis can use an alias that it set on the
+/// previous connection, and the topic of such a message is unknown.
 const TOPIC_ALIAS_MAXIMUM: u16 = 16;
 
 /// Payloads up to this size are read even if they exceed `max_message_bytes`, so that their dead
@@ -74,7 +77,6 @@ pub(super) fn connect_packet(
             Version::V5 => ConnectProperties {
                 session_expiry_secs: persistent.then(|| secs(broker.mqtt().session_expiry.get())),
                 receive_maximum: NonZeroU16::new(broker.mqtt().receive_maximum.as_u16()),
-                topic_alias_maximum: Some(TOPIC_ALIAS_MAXIMUM),
                 ..ConnectProperties::default()
             },
         },

@@ -5,9 +5,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::fixed_header::{legacy_flags, parse_first_byte};
 use super::reader::{DecodeContext, Reader};
 use super::{
-    Ack, Auth, Connack, Connect, Disconnect, Limits, MalformedPublish, Packet, PacketId,
-    PacketType, Publish, ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version,
-    Violation, ping, varint,
+    Ack, Auth, Connack, Connect, Disconnect, Limits, Packet, PacketId, PacketType, Publish,
+    ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version, Violation, ping, varint,
 };
 
 /// The largest packet other than PUBLISH that a server accepts, whatever its limit for messages.
@@ -128,10 +127,10 @@ impl Decoder {
 
     /// Continues after an error in a PUBLISH from a server, and returns that packet. Returns `None`
     /// if the error was elsewhere, or if the packet cannot be acknowledged.
-    pub(crate) fn recover(&mut self) -> Option<MalformedPublish> {
+    pub(crate) fn recover(&mut self) -> Option<Publish> {
         let (failed, version) = self.failed_publish.take().zip(self.reply_version)?;
         let (flags, body) = *failed;
-        let malformed = MalformedPublish::read(flags, body, version)?;
+        let malformed = super::malformed::read_publish(flags, body, version)?;
         self.phase = Phase::Open(version);
         Some(malformed)
     }

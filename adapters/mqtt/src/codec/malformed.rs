@@ -4,7 +4,6 @@
 //! would only make the broker send the packet again, so a client has to acknowledge it.
 
 use std::fmt::Write as _;
-use std::num::NonZeroU16;
 
 use bytes::Bytes;
 
@@ -17,51 +16,37 @@ use super::{
 /// The topic of a message whose own topic is empty or unknown.
 const UNKNOWN_TOPIC: &str = "unknown-topic";
 
-/// The readable parts of an invalid PUBLISH.
-#[derive(Debug, Clone)]
-pub(crate) struct MalformedPublish {
-    /// The message without its invalid properties. Its topic may be empty.
-    pub(crate) publish: Publish,
-    /// Whether the topic had invalid bytes, which are now percent-encoded.
-    pub(crate) is_topic_escaped: bool,
-}
-
-impl MalformedPublish {
-    /// Reads the packet's body. Returns `None` if its QoS or packet identifier is unreadable.
-    pub(super) fn read(flags: u8, body: Bytes, version: Version) -> Option<Self> {
-        let mut reader = Reader::new(body, false);
-        let qos = QoS::from_bits((flags >> 1) & 0b11)?;
-        let raw_topic = reader.binary().ok()?;
-        let packet_id = match qos {
-            QoS::AtMostOnce => None,
-            QoS::AtLeastOnce | QoS::ExactlyOnce => PacketId::new(reader.u16().ok()?),
-        };
-        let mut properties = PublishProperties::default();
-        let mut payload = reader.take_rest();
-        let mut reader = Reader::new(payload.clone(), false);
-        // If the length of the properties is invalid, they count as part of the payload.
-        if version.is_v5() && reader.enter_properties().is_ok() {
-            let end = reader.position().saturating_add(reader.remaining());
-            while let Some(property) = next_property(&mut reader) {
-                let _: Result<(), Violation> = read_property(property, &mut properties);
-            }
-            payload = payload.slice(end..);
+/// Returns the message in the packet's body without its invalid properties, or `None` if its QoS or
+/// packet identifier is unreadable. Its topic may be empty.
+pub(super) fn read_publish(flags: u8, body: Bytes, version: Version) -> Option<Publish> {
+    let mut reader = Reader::new(body, false);
+    let qos = QoS::from_bits((flags >> 1) & 0b11)?;
+    let raw_topic = reader.binary().ok()?;
+    let packet_id = match qos {
+        QoS::AtMostOnce => None,
+        QoS::AtLeastOnce | QoS::ExactlyOnce => PacketId::new(reader.u16().ok()?),
+    };
+    let mut properties = PublishProperties::default();
+    let mut payload = reader.take_rest();
+    let mut reader = Reader::new(payload.clone(), false);
+    // If the length of the properties is invalid, they count as part of the payload.
+    if version.is_v5() && reader.enter_properties().is_ok() {
+        let end = reader.position().saturating_add(reader.remaining());
+        while let Some(property) = next_property(&mut reader) {
+            let _: Result<(), Violation> = read_property(property, &mut properties);
         }
-        let topic = escape(&raw_topic);
-        Some(Self {
-            is_topic_escaped: topic.as_bytes() != &raw_topic[..],
-            publish: Publish {
-                dup: packet_id.is_some() && flags & 0b1000 != 0,
-                // Identifier 0 cannot be acknowledged.
-                qos: packet_id.map_or(QoS::AtMostOnce, |_| qos),
-                retain: flags & 1 != 0,
-                topic,
-                packet_id,
-                properties,
-                payload,
-            },
-        })
+        payload = payload.slice(end..);
     }
+    Some(Publish {
+        dup: packet_id.is_some() && flags & 0b1000 != 0,
+        // Identifier 0 cannot be acknowledged.
+        qos: packet_id.map_or(QoS::AtMostOnce, |_| qos),
+        retain: flags & 1 != 0,
+        topic: escape(&raw_topic),
+        packet_id,
+        properties,
+        payload,
+    })
 }
 
 /// Returns the topic for a message that has none.
@@ -108,14 +93,13 @@ fn next_property(reader: &mut Reader) -> Option<Bytes> {
 fn read_property(property: Bytes, properties: &mut PublishProperties) -> Result<(), Violation> {
     let reader = &mut Reader::new(property, false);
     match PropertyId::from_number(reader.varint()?) {
-        Some(PropertyId::TopicAlias) => properties.topic_alias = NonZeroU16::new(reader.u16()?),
         Some(PropertyId::SubscriptionIdentifier) => {
             if let Some(id) = SubscriptionId::new(reader.varint()?) {
                 properties.subscription_ids.push(id);
             }
         }
+        Some(PropertyId::TopicAlias) | None => {}
         Some(property) => properties.message.read(property, reader)?,
-        None => {}
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ pub use self::fixed_header::PacketType;
 pub(crate) use self::fixed_header::complete_packet;
 pub use self::ids::{ClientId, PacketId, Password, SubscriptionId, UserName};
 pub use self::limits::Limits;
-pub(crate) use self::malformed::{MalformedPublish, unknown_topic};
+pub(crate) use self::malformed::unknown_topic;
 pub(crate) use self::oversized::{PayloadSkipper, SizeCheck, pending_topic};
 pub use self::packet::{Packet, QoS, Role, Version};
 pub use self::properties::{MessageProperties, PropertyId, UserProperties, UserPropertiesIter};

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 
 use super::heartbeat::{Heartbeat, HeartbeatAction};
-use super::{InboundAliases, InboundQuota, OutboundAliases, QuotaCheck};
+use super::{InboundQuota, OutboundAliases, QuotaCheck};
 use crate::codec::{
-    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits,
-    MalformedPublish, Packet, PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS,
-    ReasonCode, SizeCheck, Suback, Unsuback, Version, Violation, unknown_topic,
+    Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits, Packet,
+    PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS, ReasonCode, SizeCheck, Suback,
+    Unsuback, Version, Violation, unknown_topic,
 };
 
 /// Time to wait for CONNACK.
@@ -74,8 +74,7 @@ pub enum ServerEvent {
     Accepted(NegotiatedParams),
     /// The server refused the connection. No events follow.
     Refused(Box<Connack>),
-    /// A message, with any topic alias resolved. At QoS 1 and 2, call
-    /// [`ClientConnection::acknowledge`] once it is processed.
+    /// A message. At QoS 1 and 2, call [`ClientConnection::acknowledge`] once it is processed.
     Publish(Publish),
     /// A message above [`ClientLimits::max_packet_bytes`], whose payload is discarded. It must
     /// still be acknowledged, or the server redelivers it forever.
@@ -131,7 +130,6 @@ struct RequestedParams {
     version: Version,
     keep_alive_secs: u16,
     session_expiry_secs: u32,
-    topic_alias_maximum: u16,
 }
 
 #[derive(Debug)]
@@ -146,9 +144,6 @@ enum Phase {
 struct Established {
     encoder: Encoder,
     heartbeat: Heartbeat,
-    inbound_aliases: InboundAliases,
-    /// The inbound aliases that stand for an invalid topic.
-    invalid_aliases: Vec<(NonZeroU16, Violation)>,
     outbound_aliases: OutboundAliases,
     quota: InboundQuota,
 }
@@ -178,7 +173,6 @@ impl ClientConnection {
                     false if clean_session => 0,
                     false => u32::MAX,
                 },
-                topic_alias_maximum: properties.topic_alias_maximum.unwrap_or_default(),
             },
             skipper: PayloadSkipper::new(
                 connect.version,
@@ -244,7 +238,7 @@ impl ClientConnection {
             Err(violation) => match (&mut self.phase, self.decoder.recover()) {
                 (Phase::Connected(established), Some(malformed)) => {
                     established.heartbeat.on_packet(now);
-                    Ok(Some(established.on_malformed(malformed, violation)))
+                    Ok(Some(established.admit(malformed, Some(violation))))
                 }
                 _ => Err(violation),
             },
@@ -297,8 +291,10 @@ impl ClientConnection {
         }
         let negotiated = self.negotiate(&connack);
         let properties = &connack.properties;
+        // Artemis keeps aliases in the session, which the previous connection may still change.
         let aliases = properties
             .topic_alias_maximum
+            .filter(|_| !negotiated.is_artemis)
             .unwrap_or_default()
             .min(self.limits.topic_aliases);
         self.phase = Phase::Connected(Box::new(Established {
@@ -308,8 +304,6 @@ impl ClientConnection {
                 problem_information: true,
             },
             heartbeat: Heartbeat::new(negotiated.keep_alive_secs, now),
-            inbound_aliases: InboundAliases::new(self.requested.topic_alias_maximum),
-            invalid_aliases: Vec::new(),
             outbound_aliases: OutboundAliases::new(aliases),
             // Under load, Mosquitto 2.0.11 exceeds the client's Receive Maximum. Disconnecting
             // would make it resend everything, so the driver applies its own bound instead.
@@ -456,36 +450,12 @@ impl ClientConnection {
 
 impl Established {
     fn on_publish(&mut self, mut publish: Publish) -> ServerEvent {
-        let violation = self.resolve_alias(&mut publish, None).err();
+        // The client allows no aliases. One that comes with its topic does no harm.
+        let alias = publish.properties.topic_alias.take();
+        let violation = alias
+            .filter(|_| publish.topic.is_empty())
+            .map(|alias| Violation::TopicAliasUnknown { alias: alias.get() });
         self.admit(publish, violation)
-    }
-
-    fn on_malformed(&mut self, malformed: MalformedPublish, violation: Violation) -> ServerEvent {
-        let mut publish = malformed.publish;
-        // The server regards an alias in this packet as set, and uses it for later messages.
-        let topic_violation = malformed.is_topic_escaped.then_some(violation);
-        let _: Result<(), Violation> = self.resolve_alias(&mut publish, topic_violation);
-        self.admit(publish, Some(violation))
-    }
-
-    /// Resolves or records the alias. `topic_violation` is the fault of the packet's own topic.
-    fn resolve_alias(
-        &mut self,
-        publish: &mut Publish,
-        topic_violation: Option<Violation>,
-    ) -> Result<(), Violation> {
-        let Some(alias) = publish.properties.topic_alias else {
-            return Ok(());
-        };
-        let sets_alias = !publish.topic.is_empty();
-        self.inbound_aliases.resolve(publish, |_| Ok(()))?;
-        let invalid = &mut self.invalid_aliases;
-        if sets_alias {
-            invalid.retain(|(other, _)| *other != alias);
-            invalid.extend(topic_violation.map(|violation| (alias, violation)));
-        }
-        let entry = invalid.iter().find(|(other, _)| *other == alias);
-        entry.map_or(Ok(()), |(_, violation)| Err(*violation))
     }
 
     fn admit(&mut self, mut publish: Publish, violation: Option<Violation>) -> ServerEvent {

@@ -193,6 +193,17 @@ async fn withdrawn_permission_is_recognized_after_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn topic_aliases_are_used_in_neither_direction() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 0));
+    let mut peer = accept(&mut fixture, false).await;
+    let connect = peer.connect.as_ref().unwrap();
+    assert_eq!(connect.properties.topic_alias_maximum, None);
+    drop(out.push(envelope("a", "1")).await);
+    assert_eq!(peer.expect_publish().await.properties.topic_alias, None);
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn wait_for_the_backlog_is_limited_at_an_unknown_broker() {
     let (store, route_table) = (store_with(&["old"]).await, MemoryRouteTable::new());
     route_table.add_ingress("in", Outcome::Receipt);

@@ -31,7 +31,7 @@ async fn start(version: VersionChoice) -> (Fixture, IngressProbe, ScriptedBroker
 async fn invalid_publish_is_dead_lettered_and_acknowledged_in_order() {
     use DropCause::{BadName, BadPayload};
     use VersionChoice::{V5, V311};
-    let rows: [(_, &[u8], &[u8], _, _); 15] = [
+    let rows: [(_, &[u8], &[u8], _, _); 14] = [
         (V5, b"a/5+", b"\0", "a/5%2B", BadName),
         (V311, b"a/#", b"", "a/%23", BadName),
         (V311, b"+/b", b"", "%2B/b", BadName),
@@ -39,9 +39,8 @@ async fn invalid_publish_is_dead_lettered_and_acknowledged_in_order() {
         (V311, b"a/\0", b"", "a/%00", BadPayload),
         (V5, b"a/\xff\xc3\xa4", b"\0", "a/%FFä", BadPayload),
         (V5, b"", b"\0", "unknown-topic", BadName),
-        // Topic Aliases: never set, above the maximum, and 0.
+        // Topic Aliases: without a topic, and 0.
         (V5, b"", b"\x03\x23\0\x01", "unknown-topic", BadName),
-        (V5, b"a", b"\x03\x23\x01\0", "a", BadName),
         (V5, b"a", b"\x03\x23\0\0", "a", BadName),
         // Properties: repeated, invalid, unknown, and cut off.
         (V5, b"a", b"\x04\x01\0\x01\0", "a", BadPayload),
@@ -94,28 +93,10 @@ async fn invalid_publish_is_dropped_at_qos_0_and_keeps_its_valid_properties_at_q
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_publish_still_sets_its_topic_alias() {
+async fn topic_alias_beside_a_topic_is_ignored() {
     let (fixture, probe, mut peer) = start(VersionChoice::V5).await;
-    let (alias, alias_and_invalid_format) = (b"\x03\x23\0\x01", b"\x05\x01\x02\x23\0\x01");
-    let rows: [(&[u8], &[u8]); 5] = [
-        (b"a/old", alias),
-        (b"a/+", alias),
-        (b"", alias),
-        (b"a/new", alias_and_invalid_format),
-        (b"", alias),
-    ];
-    for (packet_id, (topic, properties)) in (1..).zip(rows) {
-        peer.write_raw(&packet(topic, packet_id, properties)).await;
-        assert_eq!(peer.next().await, puback(packet_id.into()));
-    }
-    for topic in ["a/old", "a/new"] {
-        assert_eq!(probe.next().await.topic.as_str(), topic);
-    }
-    let letters = fixture.route_table.dead_letters();
-    let topics: Vec<_> = letters
-        .iter()
-        .map(|(letter, _)| letter.topic.as_str())
-        .collect();
-    assert_eq!(topics, ["a/%2B", "a/%2B", "a/new"]);
+    peer.write_raw(&packet(b"a/1", 1, b"\x03\x23\0\x01")).await;
+    assert_eq!(peer.next().await, puback(1));
+    assert_eq!(probe.next().await.topic.as_str(), "a/1");
     fixture.stop().await;
 }
