@@ -758,6 +758,11 @@ impl RouteEnds {
         }
     }
 
+    pub(crate) fn has_ended(&self, shared: &Shared) -> bool {
+        let active = shared.core.epoch();
+        self.epoch() < active || (self.epoch() == active && shared.core.is_closed())
+    }
+
     pub(crate) fn poll_take(
         &self,
         cx: &Context<'_>,
@@ -766,11 +771,10 @@ impl RouteEnds {
     ) -> Poll<Option<usize>> {
         let before = out.len();
         let polled = self.engine().update(|shared, now| {
-            let active = shared.core.epoch();
-            if self.epoch() < active || (self.epoch() == active && shared.core.is_closed()) {
+            if self.has_ended(shared) {
                 return Poll::Ready(None);
             }
-            if self.epoch() > active {
+            if self.epoch() > shared.core.epoch() {
                 shared.next_sink = Some(cx.waker().clone());
                 return Poll::Pending;
             }

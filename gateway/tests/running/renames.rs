@@ -3,8 +3,9 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use weida_testkit::free_address;
-use weida_zmq::{Context, PubSocket};
+use weida_zmq::{Context, PairSocket, PubSocket, PullSocket, PushSocket};
 
 use crate::brokers::accept_mqtt;
 use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, wait_until};
@@ -118,5 +119,150 @@ async fn zeromq_subscriber_feeds_routes_that_swap_names() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, received).await.unwrap();
+    timeout(TIMEOUT, received).await.unwrap();
+}
+
+fn socket(name: &str, pattern: &str, url: impl std::fmt::Display) -> String {
+    format!("[[broker]]\nname = '{name}'\nprotocol = 'zmq'\npattern = '{pattern}'\nurl = '{url}'\n")
+}
+
+fn between_sockets(name: &str, from: &str, to: &str) -> String {
+    let ends = format!("from = {{ socket = '{from}' }}\nto = {{ socket = '{to}' }}");
+    format!("[[route]]\nname = '{name}'\n{ends}\n")
+}
+
+/// Without `keys`, the PUSH socket has the same configuration before and after the swap.
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_push_socket_drains_routes_that_swap_names() {
+    for keys in ["", "max_message_bytes = '1KiB'\n"] {
+        let context = Context::new();
+        let producers = [(); 2].map(|()| PushSocket::new(&context).unwrap());
+        let bind = |socket: &PushSocket| socket.bind("tcp://127.0.0.1:*").unwrap();
+        let ([x, y], out) = (producers.each_ref().map(bind), free_address());
+        let out = format!("tcp://{out}");
+        let routes = |x, y| between_sockets(x, "x", "out") + keys + &between_sockets(y, "y", "out");
+        let swapped = between_sockets("a", "y", "out") + &between_sockets("b", "x", "out") + keys;
+        let sockets =
+            socket("x", "pull", x) + &socket("y", "pull", y) + &socket("out", "push", &out);
+        let gateway = Gateway::run(&format!(
+            "drain_timeout = '5m'\n{sockets}{}",
+            routes("a", "b")
+        ));
+        let send = async |number: u8| {
+            for (producer, name) in producers.iter().zip(["x", "y"]) {
+                producer.send(format!("{name}{number}")).await.unwrap();
+            }
+        };
+        send(1).await;
+        wait_until(|| gateway.metric("route_received_total") >= 2.0);
+        gateway.reload_with(&routes("a", "b"), &swapped);
+        send(2).await;
+
+        let (worker, mut received) = (PullSocket::new(&context).unwrap(), Vec::new());
+        worker.bind(&out).unwrap();
+        for _ in 0..4 {
+            let message = timeout(TIMEOUT, worker.recv()).await.unwrap().unwrap();
+            received.push(message.first().clone());
+        }
+        received.sort_by_key(|payload| payload[0]);
+        assert_eq!(received, ["x1", "x2", "y1", "y2"], "{keys}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_pairs_keep_their_messages_when_the_directions_swap_names() {
+    let context = Context::new();
+    let [near, far] = [(); 2].map(|()| PairSocket::new(&context).unwrap());
+    let far_url = format!("tcp://{}", free_address());
+    let near_url = near.bind("tcp://127.0.0.1:*").unwrap();
+    let routes =
+        |out, back| between_sockets(out, "near", "far") + &between_sockets(back, "far", "near");
+    let sockets = socket("near", "pair", near_url) + &socket("far", "pair", &far_url);
+    let gateway = Gateway::run(&format!(
+        "drain_timeout = '5m'\n{sockets}{}",
+        routes("a", "b")
+    ));
+    near.send("1").await.unwrap();
+    wait_until(|| gateway.get("routes/a")["received"] == 1);
+    gateway.reload_with(&routes("a", "b"), &routes("b", "a"));
+    near.send("2").await.unwrap();
+
+    far.bind(&far_url).unwrap();
+    for expected in ["1", "2"] {
+        let message = timeout(TIMEOUT, far.recv()).await.unwrap().unwrap();
+        assert_eq!(message.first(), expected);
+    }
+    far.send("3").await.unwrap();
+    let message = timeout(TIMEOUT, near.recv()).await.unwrap().unwrap();
+    assert_eq!(message.first(), "3");
+    assert_eq!(gateway.get("brokers/near")["connects"], 1);
+}
+
+/// The edit gives `a` the ends of a removed route, and with them its dead letter and another engine.
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
+    let peer = PairSocket::new(&Context::new()).unwrap();
+    let link = socket("link", "pair", peer.bind("tcp://127.0.0.1:*").unwrap());
+    let route = |name: &str, listener: &str| {
+        format!(
+            "[[route]]
+            name = '{name}'
+            from = {{ socket = 'link' }}
+            to = {{ listener = '{listener}', topic = 'copy' }}
+            max_message_bytes = '8B'
+            dead_letter.to = 'store'"
+        )
+    };
+    let other = MQTT.replace("listener = \"mqtt", "listener = \"other");
+    let other = other.replace("name = \"mqtt", "name = \"other");
+    let gateway = Gateway::run(&format!(
+        "{MQTT}{other}mqtt.group = 'other'
+        {link}
+        [[route]]
+        name = 'back'
+        from = {{ listener = 'mqtt', filter = 't' }}
+        to = {{ socket = 'link' }}
+        {}",
+        route("b", "mqtt")
+    ));
+    peer.send("more than 8 bytes").await.unwrap();
+    wait_until(|| gateway.get("routes/b")["dead_letters"] == 1);
+    gateway.reload_with(&route("b", "mqtt"), &route("a", "other"));
+    gateway.reload_with(&route("a", "other"), &route("a", "mqtt"));
+    wait_until(|| gateway.get("routes/a")["dead_letters"] == 1);
+
+    let mut subscriber = gateway.client("s");
+    subscriber.send(0x82, b"\0\x01\0\0\x04copy\0");
+    subscriber.receive(0x90);
+    peer.send("x").await.unwrap();
+    assert_eq!(subscriber.receive(0x30).last(), Some(&b'x'));
+}
+
+/// The socket holds messages that it has taken from the route and cannot send.
+#[tokio::test(flavor = "multi_thread")]
+async fn route_leaves_a_stalled_zeromq_socket() {
+    const COUNT: u8 = 40;
+    let context = Context::new();
+    let producer = PushSocket::new(&context).unwrap();
+    let options = weida_zmq::SocketOptions::new().recv_hwm(1);
+    let stalled = PullSocket::with_options(&context, options).unwrap();
+    let worker = PullSocket::new(&context).unwrap();
+    let stalled_url = format!("tcp://{}", free_address());
+    let route = |to| between_sockets("a", "in", to) + "buffer.bytes = '64MiB'\n";
+    let gateway = Gateway::run(&format!(
+        "{}{}{}zmq.sndhwm = 1\n{}",
+        socket("in", "pull", producer.bind("tcp://127.0.0.1:*").unwrap()),
+        socket("out", "push", worker.bind("tcp://127.0.0.1:*").unwrap()),
+        socket("stalled", "push", &stalled_url),
+        route("stalled"),
+    ));
+    for number in (0..COUNT).rev() {
+        producer.send(vec![number; 1 << 20]).await.unwrap();
+    }
+    wait_until(|| gateway.get("routes/a")["received"] == COUNT);
+    stalled.bind(&stalled_url).unwrap();
+    wait_until(|| gateway.get("routes/a")["delivered"] != 0);
+    gateway.reload_with(&route("stalled"), &route("out"));
+    let last = async { while worker.recv().await.unwrap().first()[0] != 0 {} };
+    timeout(TIMEOUT, last).await.unwrap();
 }

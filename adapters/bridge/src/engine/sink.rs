@@ -157,6 +157,13 @@ impl Completer {
         self.ends.engine().lock().core.is_pending(id)
     }
 
+    /// Returns whether the sink receives no more messages, because the route has been closed or a
+    /// reload has replaced the sink.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.ends.has_ended(&self.ends.engine().lock())
+    }
+
     /// Increments the `attempt` count of a message's next delivery. Call this before reporting
     /// `Unavailable` for a message that a consumer received and failed to process.
     pub fn count_attempt(&self, id: DeliveryId) {

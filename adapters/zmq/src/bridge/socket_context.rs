@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -18,8 +19,8 @@ use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
 use weida_bridge::config::Secret;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{
-    Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, RouteId, SessionRef,
-    SourceHandle, Untrusted,
+    Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, SessionRef, SourceHandle,
+    Untrusted,
 };
 
 use super::config::settings::{Side, SocketSettings};
@@ -28,7 +29,7 @@ use super::listener::client::PeerClient;
 use super::listener::gate::{PeerLogin, SocketGate};
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
 use super::routes::routing_id::{RoutingId, RoutingIdOwners};
-use super::routes::sink::output::{ReplacementSinks, RouteOutputs};
+use super::routes::sink::output::{AddedOutputs, RouteOutput, RouteOutputs};
 use super::{BATCH_MESSAGES, SocketPattern};
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
@@ -58,7 +59,9 @@ pub(crate) struct SocketContext {
     pub(super) gate: Arc<SocketGate>,
     /// The socket's routes, and the state that was last reported to them.
     pub(super) routes: Mutex<(RouteHandles, Option<ConnectionState>)>,
-    pub(super) next_sinks: ReplacementSinks,
+    pub(super) added_outputs: Arc<Mutex<AddedOutputs>>,
+    /// Notified when a reload has been committed.
+    pub(super) reloaded: Notify,
     /// The ZeroMQ context, which owns the socket's connection tasks.
     pub(super) zmq_context: Context,
     pub(super) peers: Mutex<HashMap<u64, PeerEntry>>,
@@ -73,7 +76,7 @@ pub(crate) struct SocketContext {
 #[derive(Default)]
 pub(crate) struct RouteHandles {
     pub(super) sources: Vec<SourceHandle>,
-    pub(super) sinks: HashMap<RouteId, Completer>,
+    pub(super) sinks: Vec<Completer>,
 }
 
 impl RouteHandles {
@@ -81,7 +84,7 @@ impl RouteHandles {
         for source in &self.sources {
             source.set_state(state.clone());
         }
-        for sink in self.sinks.values() {
+        for sink in &self.sinks {
             sink.set_state(state.clone());
         }
     }
@@ -133,7 +136,8 @@ impl SocketContext {
             component_context: cx,
             gate,
             routes: Mutex::default(),
-            next_sinks: Arc::default(),
+            added_outputs: Arc::default(),
+            reloaded: Notify::new(),
             zmq_context: context,
             peers: Mutex::default(),
             routing_ids: Mutex::default(),
@@ -453,10 +457,14 @@ impl SocketContext {
         ends.set_state(reported.insert(state));
     }
 
-    /// Changes the routes, and reports the current state to them.
-    pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteHandles)) {
+    /// Reports the socket's state, now and when it changes, to `sources` in place of the earlier
+    /// ones, and to `sinks` in addition to the earlier ones that are still open.
+    pub(super) fn attach_routes(&self, sources: Vec<SourceHandle>, sinks: &[RouteOutput]) {
         let (ends, reported) = &mut *self.routes.lock();
-        update(ends);
+        ends.sources = sources;
+        ends.sinks.retain(|sink| !sink.is_closed());
+        let completers = sinks.iter().map(|sink| sink.handle.completer());
+        ends.sinks.extend(completers);
         if let Some(state) = reported {
             ends.set_state(state);
         }

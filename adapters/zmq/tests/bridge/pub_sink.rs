@@ -362,7 +362,7 @@ async fn absent_subscriber_does_not_block_other_topics() {
 
 /// A route table with the reloaded configuration of one route.
 #[derive(Debug)]
-struct ReloadedRouteTable(RouteEnds);
+pub(crate) struct ReloadedRouteTable(pub(crate) RouteEnds);
 
 impl RouteTable for ReloadedRouteTable {
     fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
@@ -403,6 +403,28 @@ async fn subscriber_keeps_receiving_across_route_reloads() {
         );
         assert!(route.is_connected());
     }
+}
+
+/// After routes have swapped names, each name stands for another source.
+#[tokio::test]
+async fn route_with_another_source_gets_the_existing_subscriptions() {
+    let [before, after] = [(); 2].map(|()| MemoryRouteTable::new());
+    let _sources = [&before, &after].map(|table| table.add_egress("out", 16));
+    let adapter = TestAdapter::start(publisher(), &before).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("eu.").unwrap();
+    subscriber.connect(&adapter.endpoint).unwrap();
+    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    let reload = adapter
+        .socket
+        .reattach(&publisher().routes, after.context());
+    let mut reload = reload.unwrap().unwrap();
+    reload.before_routes().await;
+    reload.commit().await;
+    eventually("the filter is requested", || {
+        after.demanded_filters("out") == Some(vec!["eu.#".to_owned()])
+    })
+    .await;
 }
 
 #[tokio::test]

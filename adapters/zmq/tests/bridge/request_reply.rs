@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use weida_bridge::adapter::ComponentContext;
+use weida_bridge::engine::RouteSettings;
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
@@ -12,6 +14,7 @@ use weida_zmq::{
     Context, DealerSocket, Message, RepSocket, ReqSocket, RouterSocket, SocketOptions,
 };
 
+use crate::pub_sink::ReloadedRouteTable;
 use crate::raw::RawPeer;
 use crate::support::{
     TestAdapter, TestConfig, envelope, eventually, sink_listener, source_listener, with_timeout,
@@ -336,4 +339,40 @@ async fn shutdown_waits_for_pending_replies() {
             .await
             .is_err()
     );
+}
+
+/// With one pending request at most, the socket does not take the new handles meanwhile.
+#[tokio::test]
+async fn open_request_survives_several_reloads() {
+    for max_pending in [1, 16] {
+        let route_table = MemoryRouteTable::new();
+        let requester = route_table.add_egress("serve", 16);
+        let mut config = dealer();
+        config.routes.sinks[0].max_pending = max_pending;
+        let routes = config.routes.clone();
+        let adapter = TestAdapter::start(config, &route_table).await;
+        let worker = RouterSocket::new(&Context::new()).unwrap();
+        worker.connect(&adapter.endpoint).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let outcome = requester.request(envelope("", b"1"), deadline);
+        let request = with_timeout(worker.recv()).await.unwrap();
+        for _ in 0..4 {
+            let ends = requester.route().prepare(RouteSettings {
+                pass_through: true,
+                ..RouteSettings::default()
+            });
+            let cx = ComponentContext::new(std::sync::Arc::new(ReloadedRouteTable(ends.clone())));
+            let mut reload = adapter.socket.reattach(&routes, cx).unwrap().unwrap();
+            reload.before_routes().await;
+            ends.activate();
+            reload.commit().await;
+            tokio::task::yield_now().await;
+        }
+        worker.send(request).await.unwrap();
+        let outcome = with_timeout(outcome).await;
+        assert!(
+            matches!(outcome, Outcome::Reply(_)),
+            "{max_pending}: {outcome:?}"
+        );
+    }
 }

@@ -13,7 +13,7 @@ use tracing::{error, info};
 use weida_bridge::adapter::{ComponentContext, ComponentError, Task};
 use weida_bridge::config::Bind;
 
-use super::reload::NextForwarder;
+use super::reload::NextSource;
 use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};
 use crate::bridge::metrics::SocketMetrics;
 use crate::bridge::routes::forwarder::Forwarder;
@@ -31,7 +31,7 @@ const LINGER: Duration = Duration::from_secs(1);
 pub struct ZmqSocket {
     pub(crate) settings: Arc<SocketSettings>,
     pub(crate) socket_context: Weak<SocketContext>,
-    pub(crate) next_forwarder: Weak<NextForwarder>,
+    pub(crate) next_source: Weak<NextSource>,
     addresses: Vec<Bind>,
     metrics: Arc<SocketMetrics>,
 }
@@ -40,7 +40,7 @@ pub struct ZmqSocket {
 struct SocketTask {
     socket_context: Arc<SocketContext>,
     forwarder: Forwarder,
-    next_forwarder: Arc<NextForwarder>,
+    next_source: Arc<NextSource>,
 }
 
 impl ZmqSocket {
@@ -71,17 +71,16 @@ impl ZmqSocket {
             addresses.push(address);
         }
         let socket_context = Arc::new(SocketContext::new(Arc::clone(&settings), cx.clone())?);
-        let (forwarder, route_handles) = Forwarder::new(&socket_context, routes, cx)?;
-        socket_context.update_routes(|routes| *routes = route_handles);
+        let forwarder = Forwarder::new(&socket_context, routes, cx)?;
         let mut task = SocketTask {
             socket_context,
             forwarder,
-            next_forwarder: Arc::default(),
+            next_source: Arc::default(),
         };
         let socket = Self {
             settings,
             socket_context: Arc::downgrade(&task.socket_context),
-            next_forwarder: Arc::downgrade(&task.next_forwarder),
+            next_source: Arc::downgrade(&task.next_source),
             addresses,
             metrics: Arc::clone(&task.socket_context.metrics),
         };
@@ -167,8 +166,8 @@ impl SocketTask {
         let (mut forwarding, mut monitoring) = (JoinSet::new(), JoinSet::new());
         let monitored = Arc::clone(&socket_context);
         monitoring.spawn(async move { monitored.handle_monitor_events().await });
-        forwarding.spawn(self.forwarder.run_with_reloads(
-            self.next_forwarder,
+        forwarding.spawn(self.forwarder.run(
+            self.next_source,
             stop.clone(),
             drain_deadline.clone(),
         ));

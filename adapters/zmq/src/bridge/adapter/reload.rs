@@ -16,39 +16,40 @@ use weida_bridge::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
 use weida_bridge::config::{Bind, Limits};
-use weida_bridge::{BoxFuture, RouteId, RouteTableError, SinkHandle, SourceHandle};
+use weida_bridge::{BoxFuture, RouteTableError, SourceHandle};
 
 use super::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use crate::CurveKey;
+use crate::bridge::ZmqSocket;
 use crate::bridge::config::settings::{Side, SocketRoutes};
 use crate::bridge::listener::gate::SocketGate;
-use crate::bridge::routes::forwarder::Forwarder;
-use crate::bridge::socket_context::{RouteHandles, SocketContext};
-use crate::bridge::{SocketPattern, ZmqSocket};
+use crate::bridge::routes::forwarder::SourceForwarder;
+use crate::bridge::routes::sink::output::RouteOutput;
+use crate::bridge::socket_context::SocketContext;
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The forwarder that replaces a socket's current one. A later reload overwrites it.
+/// The source that replaces a socket's current one. A later reload overwrites it.
 #[derive(Debug, Default)]
-pub(crate) struct NextForwarder {
-    forwarder: Mutex<Option<Forwarder>>,
+pub(crate) struct NextSource {
+    source: Mutex<Option<SourceForwarder>>,
     changed: Notify,
     taken: Notify,
 }
 
-impl NextForwarder {
-    fn set(&self, forwarder: Forwarder) {
-        *self.forwarder.lock() = Some(forwarder);
+impl NextSource {
+    fn set(&self, source: SourceForwarder) {
+        *self.source.lock() = Some(source);
         self.changed.notify_one();
     }
 
     /// Waits for a reload. Cancel safe.
-    pub(crate) async fn take(&self) -> Forwarder {
+    pub(crate) async fn take(&self) -> SourceForwarder {
         loop {
-            if let Some(forwarder) = self.forwarder.lock().take() {
+            if let Some(source) = self.source.lock().take() {
                 self.taken.notify_waiters();
-                return forwarder;
+                return source;
             }
             self.changed.notified().await;
         }
@@ -67,20 +68,11 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         // A socket limit above the routes' limits is harmless, because each route enforces its own.
         let socket_fits = current.same_apart_from_routes(plan.next)
             && max_message_bytes(plan.next) <= self.settings.max_message_bytes;
-        let routes = socket_routes(plan.next);
-        if !socket_fits {
-            Reload::Restart
-        } else if routes == socket_routes(plan.current) {
-            Reload::InPlace
-        } else if matches!(
-            self.settings.pattern,
-            SocketPattern::Pull | SocketPattern::Push
-        ) {
-            let sinks = routes.sinks.into_iter().map(|sink| sink.route.id);
-            plan.recreated_routes.extend(sinks);
-            Reload::InPlace
-        } else {
-            Reload::Restart
+        let routes = [plan.current, plan.next].map(socket_routes);
+        let is_pipeline = |routes: &SocketRoutes| routes.is_pipeline(self.settings.pattern);
+        match socket_fits && (routes[0] == routes[1] || routes.iter().all(is_pipeline)) {
+            true => Reload::InPlace,
+            false => Reload::Restart,
         }
     }
 
@@ -89,11 +81,8 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         plan: &ReloadPlan<'_, ZmqAdapter<R>>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        let Some((socket_context, next_forwarder)) = self
-            .socket_context
-            .upgrade()
-            .zip(self.next_forwarder.upgrade())
-        else {
+        let upgraded = (self.socket_context.upgrade(), self.next_source.upgrade());
+        let (Some(socket_context), Some(next_source)) = upgraded else {
             return Ok(None);
         };
         let routes = socket_routes(plan.next);
@@ -101,28 +90,19 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         // A route gets another engine if its name passes to another route, for example.
         let current = Arc::clone(&socket_context.component_context.lock().routes);
         let keeps_engine = |id| Arc::ptr_eq(&current.stats(id), &cx.routes.stats(id));
-        let keeps_sources = routes.sources.iter().all(|end| keeps_engine(&end.route.id));
-        // Only a socket without sinks can take all of its handles again.
-        let keeps_forwarder =
-            routes == socket_routes(plan.current) && (keeps_sources || !routes.sinks.is_empty());
-        let routes: Box<dyn PreparedReload> = if keeps_forwarder {
-            Box::new(Reattach::new(socket_context, &routes, cx)?)
-        } else {
-            let (forwarder, route_handles) = Forwarder::new(&socket_context, &routes, &cx)?;
-            Box::new(ReplaceRoutes {
-                socket_context,
-                next_forwarder,
-                forwarder,
-                route_handles,
-                cx,
-            })
+        let keeps_source = routes.sources == socket_routes(plan.current).sources
+            && routes.sources.iter().all(|end| keeps_engine(&end.route.id));
+        let source = (!keeps_source).then(|| SourceForwarder::new(&socket_context, &routes, &cx));
+        let routes = ReplaceRoutes {
+            source: source.transpose()?.map(|source| (next_source, source)),
+            ..ReplaceRoutes::new(socket_context, &routes, cx)?
         };
         Ok(Some(Box::new(ReplaceAccess {
             gate,
             acl: plan.next.acl.clone(),
             allowed_keys: plan.next.instance().options.allowed_keys.clone(),
             limits: plan.next.settings.limits.clone(),
-            routes,
+            routes: Box::new(routes),
         })))
     }
 
@@ -164,10 +144,11 @@ impl ZmqSocket {
         routes: &SocketRoutes,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, RouteTableError> {
-        match self.socket_context.upgrade() {
-            Some(socket_context) => Ok(Some(Box::new(Reattach::new(socket_context, routes, cx)?))),
-            None => Ok(None),
-        }
+        let Some(socket_context) = self.socket_context.upgrade() else {
+            return Ok(None);
+        };
+        let routes = ReplaceRoutes::new(socket_context, routes, cx)?;
+        Ok(Some(Box::new(routes)))
     }
 }
 
@@ -177,7 +158,7 @@ struct ReplaceAccess {
     acl: Vec<AclRule>,
     allowed_keys: Option<BTreeSet<CurveKey>>,
     limits: Limits,
-    routes: Box<dyn PreparedReload>,
+    routes: Box<ReplaceRoutes>,
 }
 
 impl PreparedReload for ReplaceAccess {
@@ -191,49 +172,20 @@ impl PreparedReload for ReplaceAccess {
     }
 }
 
-/// Replaces the routes of a PULL or PUSH socket, or the engines that any socket feeds.
+/// Attaches a socket to the handles that its routes have in the next configuration.
 struct ReplaceRoutes {
     socket_context: Arc<SocketContext>,
-    next_forwarder: Arc<NextForwarder>,
-    forwarder: Forwarder,
-    route_handles: RouteHandles,
-    cx: ComponentContext,
-}
-
-impl PreparedReload for ReplaceRoutes {
-    /// Stops a PULL socket from reading until `commit`. During the reload, both the old and the new
-    /// route may be closed, and a closed route discards its input.
-    fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        let (pattern, next_forwarder) = (self.socket_context.config.pattern, &self.next_forwarder);
-        Box::pin(async move {
-            if pattern == SocketPattern::Pull {
-                let taken = next_forwarder.taken.notified();
-                next_forwarder.set(Forwarder::Idle);
-                let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
-            }
-        })
-    }
-
-    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
-        let this = *self;
-        *this.socket_context.component_context.lock() = this.cx;
-        this.socket_context
-            .update_routes(|routes| *routes = this.route_handles);
-        this.next_forwarder.set(this.forwarder);
-        Box::pin(ready(()))
-    }
-}
-
-/// Attaches a socket to the new handles of its unchanged routes. A route gets new handles when
-/// the component at its other end is replaced.
-struct Reattach {
-    socket_context: Arc<SocketContext>,
+    /// `None` if the socket feeds the same engines in the same way. Its handles then stay valid.
+    source: Option<(Arc<NextSource>, SourceForwarder)>,
+    is_pipeline: bool,
+    /// The handles through which the socket reports its connection state.
     sources: Vec<SourceHandle>,
-    sinks: Vec<(RouteId, SinkHandle)>,
+    /// The outputs of the routes that have new sink handles.
+    outputs: Vec<RouteOutput>,
     cx: ComponentContext,
 }
 
-impl Reattach {
+impl ReplaceRoutes {
     fn new(
         socket_context: Arc<SocketContext>,
         routes: &SocketRoutes,
@@ -241,10 +193,10 @@ impl Reattach {
     ) -> Result<Self, RouteTableError> {
         let sources = routes.sources.iter().map(|end| cx.source(&end.route.id));
         let sources = sources.collect::<Result<_, _>>()?;
-        let mut sinks = Vec::new();
+        let mut outputs = Vec::new();
         for end in &routes.sinks {
-            match cx.sink(&end.route.id) {
-                Ok(sink) => sinks.push((end.route.id.clone(), sink)),
+            match RouteOutput::new(end.clone(), &socket_context.config, &cx) {
+                Ok(output) => outputs.push(output),
                 // The reload did not replace this route's handles, so the socket keeps the current
                 // ones.
                 Err(RouteTableError::SinkTaken) => {}
@@ -252,33 +204,41 @@ impl Reattach {
             }
         }
         Ok(Self {
+            is_pipeline: routes.is_pipeline(socket_context.config.pattern),
             socket_context,
+            source: None,
             sources,
-            sinks,
+            outputs,
             cx,
         })
     }
 }
 
-impl PreparedReload for Reattach {
+impl PreparedReload for ReplaceRoutes {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        self.socket_context.update_routes(|routes| {
-            // The forwarder's source handles stay valid. The new handles are only used to report
-            // the socket's connection state.
-            routes.sources = std::mem::take(&mut self.sources);
-            for (route, sink) in &self.sinks {
-                routes.sinks.insert(route.clone(), sink.completer());
+        let sources = std::mem::take(&mut self.sources);
+        self.socket_context.attach_routes(sources, &self.outputs);
+        let source = self.source.as_ref().filter(|_| self.is_pipeline);
+        let next_source = source.map(|(next_source, _)| Arc::clone(next_source));
+        Box::pin(async move {
+            // Stop reading until `commit`. During the reload, both the old and the new route may be
+            // closed, and a closed route discards its input.
+            if let Some(next_source) = next_source {
+                let taken = next_source.taken.notified();
+                next_source.set(SourceForwarder::Idle);
+                let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
             }
-        });
-        self.socket_context
-            .next_sinks
-            .lock()
-            .extend(self.sinks.drain(..));
-        Box::pin(ready(()))
+        })
     }
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
-        *self.socket_context.component_context.lock() = self.cx;
+        let socket_context = self.socket_context;
+        *socket_context.component_context.lock() = self.cx;
+        socket_context.added_outputs.lock().extend(self.outputs);
+        if let Some((next_source, source)) = self.source {
+            next_source.set(source);
+        }
+        socket_context.reloaded.notify_one();
         Box::pin(ready(()))
     }
 }

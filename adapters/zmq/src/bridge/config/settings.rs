@@ -143,6 +143,17 @@ pub struct SourceRoute {
     pub max_pending: usize,
 }
 
+impl SocketRoutes {
+    /// Returns whether a socket with these routes receives like PULL and sends like PUSH. It then
+    /// has no state that depends on them, such as subscriptions or open requests.
+    pub(crate) fn is_pipeline(&self, pattern: SocketPattern) -> bool {
+        let is_one_way = self.sources.iter().any(|end| !end.route.is_request)
+            || self.sinks.iter().any(|end| !end.route.is_request);
+        matches!(pattern, SocketPattern::Pull | SocketPattern::Push)
+            || pattern.is_duplex() && is_one_way
+    }
+}
+
 /// A route whose destination is a socket.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SinkRoute {

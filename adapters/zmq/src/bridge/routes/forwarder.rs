@@ -1,15 +1,16 @@
 //! The task that moves messages between a ZeroMQ socket and its routes.
 
 use std::collections::HashMap;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::RouteTableError;
 use weida_bridge::adapter::ComponentContext;
 
-use super::duplex::Duplex;
+use super::duplex::send_routed;
 use super::sink::dealer::DealerSink;
 use super::sink::output::{RouteOutput, RouteOutputs};
 use super::sink::publish::PubSink;
@@ -20,22 +21,35 @@ use super::source::pull::PullSource;
 use super::source::router::RouterSource;
 use super::source::subscribe::SubSource;
 use crate::bridge::SocketPattern;
-use crate::bridge::adapter::reload::NextForwarder;
-use crate::bridge::config::settings::SocketRoutes;
-use crate::bridge::socket_context::{RouteHandles, SocketContext};
+use crate::bridge::adapter::reload::NextSource;
+use crate::bridge::config::settings::{SinkRoute, SocketRoutes};
+use crate::bridge::socket_context::SocketContext;
 
-/// Forwards messages between a socket and one set of routes. There is one variant per socket type.
+/// Forwards messages between a socket and its routes.
 #[derive(Debug)]
-pub(crate) enum Forwarder {
-    /// No route uses the socket. It still accepts peers.
+pub(crate) struct Forwarder {
+    source: SourceForwarder,
+    sink: SinkForwarder,
+}
+
+/// The half that reads from the socket. A reload replaces it if it must feed other routes.
+#[derive(Debug)]
+pub(crate) enum SourceForwarder {
+    /// No route reads the socket. It still accepts peers.
     Idle,
     Sub(Box<SubSource>),
-    Pub(Box<PubSink>),
     Pull(Box<PullSource>),
-    Push(Box<PushSink>),
     Router(Box<RouterSource>),
+}
+
+/// The half that writes to the socket. It runs as long as the socket, and reloads add outputs to it.
+#[derive(Debug)]
+enum SinkForwarder {
+    Idle,
+    Pub(Box<PubSink>),
+    Push(PushSink),
+    Routed(Arc<SocketContext>, RouteOutputs),
     Dealer(Box<DealerSink>),
-    Duplex(Box<Duplex>),
 }
 
 impl Forwarder {
@@ -44,132 +58,178 @@ impl Forwarder {
         socket_context: &Arc<SocketContext>,
         routes: &SocketRoutes,
         cx: &ComponentContext,
-    ) -> Result<(Self, RouteHandles), RouteTableError> {
-        use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
+    ) -> Result<Self, RouteTableError> {
+        use SocketPattern::{Dealer, Pub, Req, Router, XPub};
         let socket = &*socket_context.config;
-        let inputs = routes
-            .sources
-            .iter()
-            .map(|end| RouteInput::new(end.clone(), socket, cx));
-        let mut inputs = inputs.collect::<Result<Vec<_>, _>>()?;
-        let sinks = routes
-            .sinks
-            .iter()
-            .map(|end| RouteOutput::new(end.clone(), socket, cx));
-        let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
-        let route_handles = RouteHandles {
-            sources: inputs.iter().map(|input| input.source.fork()).collect(),
-            sinks: sinks
-                .iter()
-                .map(|sink| (sink.config.route.id.clone(), sink.handle.completer()))
-                .collect(),
-        };
-        let sinks = RouteOutputs::new(sinks, &socket_context.next_sinks);
+        let source = SourceForwarder::new(socket_context, routes, cx)?;
+        let output = |end: &SinkRoute| RouteOutput::new(end.clone(), socket, cx);
+        let sinks: Vec<_> = routes.sinks.iter().map(output).collect::<Result<_, _>>()?;
+        let sources = routes.sources.iter().map(|end| cx.source(&end.route.id));
+        socket_context.attach_routes(sources.collect::<Result<_, _>>()?, &sinks);
+        let sinks = RouteOutputs::new(sinks, &socket_context.added_outputs);
+        let is_pipeline = routes.is_pipeline(socket.pattern);
         let socket_context = Arc::clone(socket_context);
-        let is_one_way = routes.sources.iter().any(|end| !end.route.is_request)
-            || routes.sinks.iter().any(|end| !end.route.is_request);
-        let forwarder = match socket.pattern {
-            Router | Dealer | Pair if is_one_way => Self::Duplex(Box::new(Duplex {
-                source: inputs.pop().map(|input| PullSource {
-                    socket_context: Arc::clone(&socket_context),
-                    input,
-                }),
-                socket_context,
-                sinks,
-            })),
-            Pair => Self::Idle,
-            Sub | XSub if inputs.is_empty() => Self::Idle,
-            Sub | XSub => Self::Sub(Box::new(SubSource::new(socket_context, inputs))),
+        let sink = match socket.pattern {
+            Router if is_pipeline => SinkForwarder::Routed(socket_context, sinks),
+            _ if is_pipeline && socket.pattern != SocketPattern::Pull => {
+                SinkForwarder::Push(PushSink {
+                    socket_context,
+                    sinks,
+                })
+            }
             // A PUB socket without a route must still handle subscriptions.
-            Pub | XPub => Self::Pub(Box::new(PubSink {
+            Pub | XPub => SinkForwarder::Pub(Box::new(PubSink {
                 socket_context,
                 sinks,
                 subscriptions: SubscriptionTable::new(&socket.limits, routes.sinks.iter()),
+                route_ids: Vec::from_iter(routes.sinks.iter().map(|end| end.route.id.clone())),
             })),
-            Pull => inputs.pop().map_or(Self::Idle, |input| {
-                Self::Pull(Box::new(PullSource {
-                    socket_context,
-                    input,
-                }))
-            }),
-            Push => Self::Push(Box::new(PushSink {
-                socket_context,
-                sinks,
-            })),
-            Router | Rep => inputs.pop().map_or(Self::Idle, |input| {
-                Self::Router(Box::new(RouterSource {
-                    socket_context,
-                    input,
-                    pending: HashMap::new(),
-                }))
-            }),
-            Dealer | Req if sinks.routes.is_empty() => Self::Idle,
-            Dealer | Req => Self::Dealer(Box::new(DealerSink::new(socket_context, sinks))),
+            Dealer | Req if !routes.sinks.is_empty() => {
+                SinkForwarder::Dealer(Box::new(DealerSink::new(socket_context, sinks)))
+            }
+            _ => SinkForwarder::Idle,
         };
-        Ok((forwarder, route_handles))
+        Ok(Self { source, sink })
     }
 
     /// Sets the subscriptions that must exist before the first connection.
     pub(crate) fn open(&mut self) {
-        if let Self::Sub(forwarder) = self {
-            forwarder.open();
-        } else if let Self::Pub(forwarder) = self {
-            forwarder.open();
+        if let SourceForwarder::Sub(source) = &mut self.source {
+            source.open();
+        } else if let SinkForwarder::Pub(sink) = &self.sink {
+            sink.open();
         }
     }
 
-    /// Runs until `stop` is cancelled. On a reload, the current forwarder finishes before the next
-    /// one starts.
-    pub(crate) async fn run_with_reloads(
-        mut self,
-        next: Arc<NextForwarder>,
+    /// Runs until `stop` is cancelled, or one of the halves ends by itself.
+    pub(crate) async fn run(
+        self,
+        next: Arc<NextSource>,
         stop: CancellationToken,
-        drain_deadline: impl Fn() -> Instant + Clone + Send + Sync + 'static,
+        drain_deadline: impl Fn() -> Instant + Send + Sync + 'static,
+    ) {
+        let Self { source, sink } = self;
+        let send = async {
+            match sink {
+                SinkForwarder::Idle => stop.cancelled().await,
+                SinkForwarder::Pub(sink) => sink.run(stop.clone()).await,
+                SinkForwarder::Push(sink) => sink.run(stop.clone()).await,
+                SinkForwarder::Routed(socket_context, sinks) => {
+                    let routed = send_routed(&socket_context, sinks);
+                    stop.run_until_cancelled(routed).await;
+                }
+                SinkForwarder::Dealer(sink) => sink.run(stop.clone(), &drain_deadline).await,
+            }
+        };
+        let receive = source.run_with_reloads(&next, &stop, &drain_deadline);
+        run_both(pin!(receive), pin!(send), &stop).await;
+    }
+}
+
+/// Runs two halves until both have finished, or until one finishes before `stop` is cancelled.
+async fn run_both(
+    mut receive: Pin<&mut impl Future<Output = ()>>,
+    mut send: Pin<&mut impl Future<Output = ()>>,
+    stop: &CancellationToken,
+) {
+    let other = tokio::select! {
+        () = &mut receive => Either::Left(send),
+        () = &mut send => Either::Right(receive),
+    };
+    if stop.is_cancelled() {
+        other.await;
+    }
+}
+
+impl SourceForwarder {
+    /// Creates the half for the sources of `routes`, and acquires their handles from `cx`.
+    pub(crate) fn new(
+        socket_context: &Arc<SocketContext>,
+        routes: &SocketRoutes,
+        cx: &ComponentContext,
+    ) -> Result<Self, RouteTableError> {
+        let socket = &*socket_context.config;
+        let inputs = routes.sources.iter();
+        let inputs = inputs.map(|end| RouteInput::new(end.clone(), socket, cx));
+        let mut inputs = inputs.collect::<Result<Vec<_>, _>>()?;
+        let socket_context = Arc::clone(socket_context);
+        if socket.pattern.has_topics() && !inputs.is_empty() {
+            return Ok(Self::Sub(Box::new(SubSource::new(socket_context, inputs))));
+        }
+        Ok(match inputs.pop() {
+            Some(input) if routes.is_pipeline(socket.pattern) => Self::Pull(Box::new(PullSource {
+                socket_context,
+                input,
+            })),
+            Some(input) if socket.pattern.is_source() => Self::Router(Box::new(RouterSource {
+                socket_context,
+                input,
+                pending: HashMap::new(),
+            })),
+            Some(_) | None => Self::Idle,
+        })
+    }
+
+    /// Runs until `stop` is cancelled. On a reload, this half finishes before the next one starts.
+    async fn run_with_reloads(
+        mut self,
+        next: &NextSource,
+        stop: &CancellationToken,
+        drain_deadline: &(impl Fn() -> Instant + Send + Sync),
     ) {
         loop {
             let replaced = stop.child_token();
-            let mut running = pin!(self.run(replaced.clone(), &stop, drain_deadline.clone()));
+            let mut running = pin!(self.run(replaced.clone(), stop, drain_deadline));
             self = tokio::select! {
                 biased;
-                forwarder = next.take() => forwarder,
+                source = next.take() => source,
                 _ = &mut running => return,
             };
             replaced.cancel();
-            match (running.await, &mut self) {
-                (Some(Self::Push(previous)), Self::Push(next)) => next.take_over(*previous),
-                // A SUB socket with other prefixes is restarted instead.
-                (Some(Self::Sub(previous)), Self::Sub(next)) => {
-                    next.subscriptions = previous.subscriptions;
-                }
-                _ => {}
+            // A SUB socket with other prefixes is restarted instead.
+            if let (Some(previous), Self::Sub(next)) = (running.await, &mut self) {
+                next.subscriptions = previous.subscriptions;
             }
         }
     }
 
-    /// Runs until a reload or `shutdown` cancels `stop`. A PUSH or SUB forwarder is returned so
-    /// that its successor can take over its state.
+    /// Runs until a reload or `shutdown` cancels `stop`. A SUB source is returned so that its
+    /// successor can take over its subscriptions.
     async fn run(
         self,
         stop: CancellationToken,
         shutdown: &CancellationToken,
-        drain_deadline: impl Fn() -> Instant + Send + Sync + 'static,
-    ) -> Option<Self> {
+        drain_deadline: &(impl Fn() -> Instant + Send + Sync),
+    ) -> Option<Box<SubSource>> {
         match self {
             Self::Idle => stop.cancelled().await,
-            Self::Sub(mut forwarder) => {
-                forwarder.run(stop).await;
-                return Some(Self::Sub(forwarder));
+            Self::Sub(mut source) => {
+                source.run(stop).await;
+                return Some(source);
             }
-            Self::Pub(forwarder) => forwarder.run(stop).await,
-            Self::Pull(forwarder) => forwarder.run(stop, shutdown).await,
-            Self::Push(mut forwarder) => {
-                forwarder.run(stop).await;
-                return Some(Self::Push(forwarder));
-            }
-            Self::Duplex(forwarder) => forwarder.run(stop, shutdown).await,
-            Self::Router(forwarder) => forwarder.run(stop, drain_deadline).await,
-            Self::Dealer(forwarder) => forwarder.run(stop, drain_deadline).await,
+            Self::Pull(source) => source.run(stop, shutdown).await,
+            Self::Router(source) => source.run(stop, drain_deadline).await,
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn half_that_ends_waits_for_the_other_only_during_a_shutdown() {
+        let (stop, mut cx) = (CancellationToken::new(), Context::from_waker(Waker::noop()));
+        for ends_both in [true, false] {
+            let receive_ends = async { run_both(pin!(ready(())), pin!(pending()), &stop).await };
+            let send_ends = async { run_both(pin!(pending()), pin!(ready(())), &stop).await };
+            assert_eq!(pin!(receive_ends).poll(&mut cx).is_ready(), ends_both);
+            assert_eq!(pin!(send_ends).poll(&mut cx).is_ready(), ends_both);
+            stop.cancel();
+        }
     }
 }

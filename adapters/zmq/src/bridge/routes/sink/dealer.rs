@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::{
-    Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
+    Completer, Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
 };
 
 use super::output::RouteOutputs;
+use crate::bridge::config::settings::SinkRoute;
 use crate::bridge::routes::cbor::MAX_FRAMES;
 use crate::bridge::routes::reply_envelope;
 use crate::bridge::socket_context::SocketContext;
@@ -55,10 +56,11 @@ pub(crate) struct DealerSink {
 struct PendingRequest {
     delivery: DeliveryId,
     deadline: Instant,
-    /// The index of the request's route in `sinks.routes`.
-    route: usize,
+    route: Arc<SinkRoute>,
+    completer: Completer,
     envelope: Vec<Bytes>,
     accepts_several_replies: bool,
+    _guard: Arc<()>,
 }
 
 impl DealerSink {
@@ -97,8 +99,7 @@ impl DealerSink {
                 },
                 id = wait_for_deadline(next_deadline) => {
                     if let Some(request) = self.remove(id) {
-                        let sink = &self.sinks.routes[request.route];
-                        sink.handle.complete([(request.delivery, Outcome::Indeterminate)]);
+                        request.completer.complete([(request.delivery, Outcome::Indeterminate)]);
                     } else if let Some(index) = self.find_answered(id) {
                         self.forget_answered(index);
                     }
@@ -129,6 +130,7 @@ impl DealerSink {
     }
 
     fn send(&mut self, route: usize, delivery: &Delivery) {
+        let guard = self.sinks.request_guard();
         let sink = &mut self.sinks.routes[route];
         let Some(body) = sink.prepare(delivery) else {
             return;
@@ -159,9 +161,11 @@ impl DealerSink {
         let request = PendingRequest {
             delivery: delivery.id,
             deadline,
-            route,
+            route: Arc::clone(&sink.config),
+            completer: sink.handle.completer(),
             envelope,
             accepts_several_replies: delivery.envelope.accepts_several_replies,
+            _guard: guard,
         };
         self.pending.insert(id, request);
     }
@@ -201,7 +205,7 @@ impl DealerSink {
             let reply = self.read_reply(request, frames).ok()?;
             return sender.send(reply).then_some(());
         };
-        let (route, delivery) = (request.route, request.delivery);
+        let (completer, delivery) = (request.completer.clone(), request.delivery);
         let mut reply = self.read_reply(&request, frames);
         if let Ok(first) = &mut reply
             && request.accepts_several_replies
@@ -214,9 +218,7 @@ impl DealerSink {
             self.answered.push_back((id, request, sender));
         }
         let outcome = reply.map_or_else(Outcome::Dropped, |reply| Outcome::Reply(Box::new(reply)));
-        self.sinks.routes[route]
-            .handle
-            .complete([(delivery, outcome)]);
+        completer.complete([(delivery, outcome)]);
         Some(())
     }
 
@@ -229,7 +231,7 @@ impl DealerSink {
             reply_envelope::write(envelope, &mut reply.headers);
             body
         });
-        let layout = &self.sinks.routes[request.route].config.frames;
+        let layout = &request.route.frames;
         let parsed = layout.read_reply(body).map_err(|_| DropCause::BadPayload)?;
         let limit = self.socket_context.config.max_message_bytes;
         if parsed.payload.len() > limit || frames.len() >= MAX_FRAMES {

@@ -1,16 +1,15 @@
 //! Converts the deliveries of a socket's routes into ZeroMQ messages.
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::{
-    Delivery, DropCause, Envelope, Outcome, Refusal, ReservedNames, RouteId, RouteTableError,
-    SinkHandle, Topic,
+    Delivery, DropCause, Envelope, Outcome, Refusal, ReservedNames, RouteTableError, SinkHandle,
+    Topic,
 };
 
 use crate::bridge::SocketPattern;
@@ -18,19 +17,35 @@ use crate::bridge::config::settings::{SinkRoute, SocketSettings};
 use crate::bridge::routes::frames::{FrameLayout, Shape};
 use crate::zmtp::Frames;
 
-/// The sink handles that a reload has created, by route. A route switches to its new handle when
-/// the current one closes.
-pub(crate) type ReplacementSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
+/// The outputs that reloads have created, until the socket's task takes them.
+#[derive(Debug, Default)]
+pub(crate) struct AddedOutputs {
+    outputs: Vec<RouteOutput>,
+    waker: Option<Waker>,
+    /// Each open request of the socket holds a clone.
+    open_requests: Arc<()>,
+}
+
+impl AddedOutputs {
+    pub(crate) fn extend(&mut self, outputs: Vec<RouteOutput>) {
+        // A socket without peers takes none, however many reloads there are. But dropping a handle
+        // also ends the requests of the route's earlier handles.
+        if Arc::strong_count(&self.open_requests) == 1 {
+            self.outputs.retain(|output| !output.handle.is_closed());
+        }
+        self.outputs.extend(outputs);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+}
 
 /// The output of one route: converts its deliveries to frames.
 #[derive(Debug)]
 pub(crate) struct RouteOutput {
-    pub(crate) config: SinkRoute,
+    /// Each open request holds a clone. That keeps `handle`, whose drop would end the request.
+    pub(crate) config: Arc<SinkRoute>,
     pub(crate) handle: SinkHandle,
     socket: Arc<str>,
     pattern: SocketPattern,
-    /// The handle before the last reload. Dropping it would end its pending requests.
-    previous: Option<SinkHandle>,
     max_message_bytes: usize,
     /// Cache of the last topic and its topic frame.
     last_topic: Option<(Topic, Bytes)>,
@@ -47,8 +62,7 @@ impl RouteOutput {
             socket: Arc::clone(&socket.name),
             pattern: socket.pattern,
             max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
-            config,
-            previous: None,
+            config: Arc::new(config),
             last_topic: None,
         })
     }
@@ -121,41 +135,32 @@ impl RouteOutput {
 
 /// The routes that write to one socket. They are polled round-robin, so a busy route cannot starve
 /// the others.
+///
+/// Each output stays until its handle closes. Names play no part in this, because a route that is
+/// draining may have passed its name on to another route.
 #[derive(Debug)]
 pub(crate) struct RouteOutputs {
     pub(crate) routes: Vec<RouteOutput>,
-    next: ReplacementSinks,
+    added: Arc<Mutex<AddedOutputs>>,
     has_consumers: Option<bool>,
+    has_closed: bool,
     next_index: usize,
 }
 
 impl RouteOutputs {
-    pub(crate) fn new(routes: Vec<RouteOutput>, next: &ReplacementSinks) -> Self {
+    pub(crate) fn new(routes: Vec<RouteOutput>, added: &Arc<Mutex<AddedOutputs>>) -> Self {
         Self {
             routes,
-            next: Arc::clone(next),
+            added: Arc::clone(added),
             has_consumers: None,
+            has_closed: false,
             next_index: 0,
         }
     }
 
-    /// Takes over the routes that a reload has removed, because they may still hold messages.
-    pub(crate) fn keep_removed(&mut self, previous: Self) {
-        let mut cx = Context::from_waker(Waker::noop());
-        for mut sink in previous.routes {
-            let id = &sink.config.route.id;
-            if self.routes.iter().any(|other| other.config.route.id == *id) {
-                continue;
-            }
-            // A socket without peers has not switched to the handle from an earlier reload yet.
-            if let Some(next) = self.next.lock().remove(id) {
-                sink.handle = next;
-            }
-            let polled = sink.handle.poll_recv_many(&mut cx, &mut Vec::new(), 0);
-            if polled.is_pending() {
-                self.routes.push(sink);
-            }
-        }
+    /// Returns a value that each open request must hold, so that reloads do not end it.
+    pub(crate) fn request_guard(&self) -> Arc<()> {
+        Arc::clone(&self.added.lock().open_requests)
     }
 
     /// Reports to all routes whether the socket has any subscription.
@@ -166,10 +171,11 @@ impl RouteOutputs {
         }
     }
 
-    /// Appends up to `max` deliveries of one route to `out` and returns the route's index. Stays
-    /// pending once all routes are closed. Cancel safe.
+    /// Appends up to `max` deliveries of one route to `out` and returns the route's index, which
+    /// is valid until the next call. Stays pending once all routes are closed. Cancel safe.
     pub(crate) async fn recv_many(&mut self, out: &mut Vec<Delivery>, max: usize) -> usize {
         poll_fn(|cx| {
+            self.update(cx.waker());
             for step in 0..self.routes.len() {
                 let index = (self.next_index + step) % self.routes.len();
                 match self.routes[index].handle.poll_recv_many(cx, out, max) {
@@ -177,7 +183,7 @@ impl RouteOutputs {
                         self.next_index = index + 1;
                         return Poll::Ready(index);
                     }
-                    Poll::Ready(None) => self.switch_handle(index, cx),
+                    Poll::Ready(None) => self.has_closed = true,
                     Poll::Pending => {}
                 }
             }
@@ -186,16 +192,24 @@ impl RouteOutputs {
         .await
     }
 
-    /// Continues with a route's next handle, if a reload has provided one.
-    fn switch_handle(&mut self, index: usize, cx: &Context<'_>) {
-        let sink = &mut self.routes[index];
-        let Some(next) = self.next.lock().remove(&sink.config.route.id) else {
-            return;
-        };
-        if let Some(has_consumers) = self.has_consumers {
-            next.set_has_consumers(has_consumers);
+    /// Removes the closed outputs, and takes those that a reload has added.
+    fn update(&mut self, waker: &Waker) {
+        if std::mem::take(&mut self.has_closed) {
+            // Dropping a handle also ends the requests of the route's earlier handles.
+            let mut has_requests = false;
+            self.routes.retain(|sink| {
+                let is_closed = sink.handle.is_closed();
+                has_requests |= is_closed && Arc::strong_count(&sink.config) > 1;
+                has_requests || !is_closed
+            });
         }
-        sink.previous = Some(std::mem::replace(&mut sink.handle, next));
-        cx.waker().wake_by_ref();
+        let mut added = self.added.lock();
+        (added.waker.get_or_insert_with(|| waker.clone())).clone_from(waker);
+        for sink in added.outputs.drain(..) {
+            if let Some(has_consumers) = self.has_consumers {
+                sink.handle.set_has_consumers(has_consumers);
+            }
+            self.routes.push(sink);
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Delivery, DropCause, Outcome};
+use weida_bridge::{Delivery, DropCause, Outcome, RouteId};
 
 use super::output::RouteOutputs;
 use super::subscriptions::SubscriptionTable;
@@ -30,6 +30,8 @@ pub(crate) struct PubSink {
     pub(crate) socket_context: Arc<SocketContext>,
     pub(crate) sinks: RouteOutputs,
     pub(crate) subscriptions: SubscriptionTable,
+    /// The names of the configured routes, in the order of `subscriptions`.
+    pub(crate) route_ids: Vec<RouteId>,
 }
 
 impl PubSink {
@@ -59,6 +61,10 @@ impl PubSink {
                     if let Some(peer) = event.and_then(|event| event.peer) {
                         self.remove_connections(&[peer.connection]);
                     }
+                }
+                // A route may now have another source, which does not know the subscriptions.
+                () = socket_context.reloaded.notified() => {
+                    self.sync_filters();
                 }
                 () = peer_drained, if full_peers > 0 => {
                     full_peers = 0;
@@ -155,9 +161,8 @@ impl PubSink {
     /// them.
     fn sync_filters(&self) -> bool {
         let mut accepted = true;
-        for (index, sink) in self.sinks.routes.iter().enumerate() {
+        for (index, route) in self.route_ids.iter().enumerate() {
             let filters = self.subscriptions.required_filters(index);
-            let route = &sink.config.route.id;
             accepted &= self
                 .socket_context
                 .component_context

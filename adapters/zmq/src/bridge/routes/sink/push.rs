@@ -28,18 +28,7 @@ pub(crate) struct PushSink {
 }
 
 impl PushSink {
-    /// Keeps serving the routes of `previous` that a reload has removed, until they close.
-    pub(crate) fn take_over(&mut self, previous: Self) {
-        self.sinks.keep_removed(previous.sinks);
-        self.socket_context.update_routes(|routes| {
-            for sink in &self.sinks.routes {
-                let entry = routes.sinks.entry(sink.config.route.id.clone());
-                entry.or_insert_with(|| sink.handle.completer());
-            }
-        });
-    }
-
-    pub(crate) async fn run(&mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let socket_context = &*self.socket_context;
         let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
         loop {
@@ -61,9 +50,13 @@ impl PushSink {
                 }
                 let writable = socket_context
                     .wait_until(|core| core.has_send_capacity() || core.connected() == 0);
-                if stop.run_until_cancelled(writable).await.is_none()
-                    || socket_context.core().connected() == 0
-                {
+                let can_continue = tokio::select! {
+                    biased;
+                    () = stop.cancelled() => false,
+                    _closed = sink.handle.recv_many(&mut batch, 0) => false,
+                    () = writable => socket_context.core().connected() > 0,
+                };
+                if !can_continue {
                     // The route keeps these for the next peer, or for the next sink after a reload.
                     let returned = unsent.drain(..).map(|(id, _)| (id, Outcome::Unavailable));
                     sink.handle.complete(returned);
