@@ -248,6 +248,7 @@ pub enum Durability {
 pub(crate) fn source_caps(broker: &str) -> SourceCaps {
     SourceCaps {
         is_queue: true,
+        needs_stable_name: true,
         native_dead_letters: NativeDeadLetters::Unverified,
         dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),

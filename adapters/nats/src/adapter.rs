@@ -97,6 +97,7 @@ impl Adapter for NatsAdapter {
             let reason = Support::No("a bucket watch can skip intermediate values");
             (caps.acks, caps.redelivers) = (reason, reason);
             caps.filters = vec![source.watched_keys().to_owned()];
+            caps.needs_stable_name = true;
         } else if source.stream.is_some() {
             caps.is_queue = true;
             caps.native_dead_letters = NativeDeadLetters::Yes;

@@ -159,6 +159,7 @@ async fn outages_prefetch_and_multi_hop_chain() {
     let queues = operations::Queues(harness.rabbit.port, &client);
     crate::broker_scenarios::full_routes_survive_an_outage(&queues).await;
     operations::prefetch_of_one_is_never_exceeded(&harness, &client).await;
+    operations::default_queues_follow_routes_that_swap_names(&harness, &client).await;
     crate::nats::whole_chain_keeps_order_and_headers(&harness.rabbit).await;
 }
 

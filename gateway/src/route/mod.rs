@@ -354,7 +354,11 @@ impl RouteHandle {
     /// has drained.
     pub(crate) fn replaces(&self, removed: &Self) -> bool {
         let (new, old) = (&self.config, &removed.config);
-        let has_same_ends = new.from == old.from && new.to == old.to;
+        // The parsed source can depend on the route's name, as the name of a default queue does.
+        let written = |from: &AnyEnd| (Arc::clone(&from.instance), from.section.to_json());
+        let has_same_ends = new.to == old.to
+            && (new.from == old.from
+                || new.from.as_ref().map(written) == old.from.as_ref().map(written));
         has_same_ends && new.dead_letters_of == old.dead_letters_of && !new.route.is_request
     }
 

@@ -12,6 +12,7 @@
 mod pauses;
 mod release;
 mod renames;
+mod stable_names;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -32,6 +33,7 @@ use weida_core::Filter;
 
 #[cfg(feature = "cluster")]
 pub(crate) use self::renames::RouteIdentity;
+use self::stable_names::{ActiveNames, LostNames, StableNames};
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
 use crate::storage::{Persistence, QueueStore, route_name};
@@ -110,6 +112,7 @@ pub(crate) struct RouteRegistry {
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
     pauses: tokio::sync::Mutex<pauses::Pauses>,
+    stable_names: Mutex<ActiveNames>,
     /// Closes all routes, including the removed ones.
     pub(crate) close: CancellationToken,
 }
@@ -156,6 +159,8 @@ pub(crate) struct RouteSet {
     by_engine: HashMap<(RouteId, bool), usize>,
     /// Includes the disabled routes. Empty without a store.
     spool_names: HashMap<RouteId, RouteId>,
+    stable_names: StableNames,
+    lost_names: LostNames,
 }
 
 impl RouteSet {
@@ -215,6 +220,7 @@ impl RouteRegistry {
             active: ArcSwap::default(),
             removed: Mutex::default(),
             pauses: tokio::sync::Mutex::default(),
+            stable_names: Mutex::default(),
             close: CancellationToken::new(),
         })
     }
@@ -294,8 +300,11 @@ impl RouteRegistry {
         rebuilt_routes: &HashSet<RouteId>,
     ) -> Arc<RouteSet> {
         let active = self.active.load();
+        let (stable_names, lost_names) = self.next_stable_names(config);
         let mut table = RouteSet {
             spool_names: self.spool_names(config),
+            stable_names,
+            lost_names,
             ..RouteSet::default()
         };
         let mut engine_names = self.engine_names(config, &table);
@@ -624,6 +633,10 @@ impl RouteTable for ComponentRoutes {
         active
             .get(route)
             .map_or(Ok(()), |route| route.set_demand(filters))
+    }
+
+    fn stable_name(&self, route: &RouteId) -> RouteId {
+        self.table.stable_names.get(route)
     }
 
     fn stats(&self, route: &RouteId) -> Arc<RouteStats> {

@@ -39,6 +39,8 @@ pub(crate) struct TestBroker;
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
 pub(crate) struct TestSource {
     topic: String,
+    /// The default is the route's name.
+    queue: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
@@ -67,9 +69,12 @@ impl Adapter for TestBroker {
 
     fn source_caps(
         source: &mut TestSource,
-        _: &EndContext<'_, Self>,
+        cx: &EndContext<'_, Self>,
         _: &mut Diagnostics,
     ) -> SourceCaps {
+        source
+            .queue
+            .get_or_insert_with(|| cx.scope.route.to_owned());
         SourceCaps {
             filters: vec![source.topic.clone()],
             dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
@@ -372,4 +377,13 @@ async fn delivered_messages_can_be_replayed_within_the_window() {
     assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2]);
     sleep(SECOND * 70).await;
     assert_eq!(disk.rows(b'H').await, 0);
+}
+
+#[tokio::test]
+async fn renamed_route_with_a_default_queue_replaces_the_old_one() {
+    let persistence = open_persistence(&FaultyStore::new()).await;
+    let route = |name, topic| TestRoute::with_filter(&persistence, name, topic, "").handle;
+    let old = route("old", "x");
+    assert!(route("new", "x").replaces(&old));
+    assert!(!route("other", "y").replaces(&old));
 }

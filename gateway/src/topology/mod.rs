@@ -180,6 +180,7 @@ impl Topology {
             persistence.store().set_max_bytes(config.store.max_bytes);
         }
         self.routes.carry_pauses(&config, &routes).await;
+        self.routes.save_stable_names(&routes).await;
         let forwarder = self.routes.forwarder();
         if let Some(forwarder) = forwarder.clone() {
             let tasks = &mut self.background;

@@ -49,7 +49,7 @@ pub struct PreparedTopology {
 /// The reason why a valid configuration cannot run.
 #[derive(Debug)]
 pub struct PrepareError {
-    /// The component that failed. `None` if reading a password file failed.
+    /// The component that failed. `None` if reading a password file or the store failed.
     component: Option<Box<AnySpec>>,
     error: ComponentError,
 }
@@ -186,6 +186,8 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
+        let loaded = self.routes.load_stable_names(config).await;
+        loaded.map_err(PrepareError::without_component)?;
         let credentials = own_credentials(&self.routes);
         let credentials = credentials.map(|credentials| credentials.prepare(&config.credentials));
         let mut prepared = PreparedTopology {
@@ -194,10 +196,9 @@ impl ReloadPlanner {
             components: Vec::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
-            credentials: credentials.transpose().map_err(|error| PrepareError {
-                component: None,
-                error: error.into(),
-            })?,
+            credentials: credentials
+                .transpose()
+                .map_err(PrepareError::without_component)?,
             sockets: Arc::new(ListenerSockets::successor_of(&self.active.sockets)),
         };
         for (spec, action) in config.components.iter().zip(actions) {
@@ -331,6 +332,13 @@ impl PrepareError {
         Self {
             component: Some(Box::new(component.clone())),
             error,
+        }
+    }
+
+    fn without_component(error: impl Into<ComponentError>) -> Self {
+        Self {
+            component: None,
+            error: error.into(),
         }
     }
 

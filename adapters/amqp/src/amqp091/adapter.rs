@@ -227,7 +227,7 @@ impl Adapter for Amqp091Broker {
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
     ) -> Result<(BrokerHandle, Task), ComponentError> {
-        let connector = Connector::new(connector_config(spec, cx.process.gateway_id), &cx)?;
+        let connector = Connector::new(connector_config(spec, Some(&cx)), &cx)?;
         let handle = BrokerHandle(Arc::clone(connector.metrics()));
         let task = Task::new(|shutdown| async move {
             Ok(connector.run(shutdown).await.inspect_err(|error| {
@@ -238,7 +238,7 @@ impl Adapter for Amqp091Broker {
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
-        let mut config = connector_config(spec, "ID");
+        let mut config = connector_config(spec, None);
         // The name of a default queue is not known here, so only its exchange is verified.
         for (source, end) in config.sources.iter_mut().zip(&spec.sources) {
             source.queue = end.section.text("queue").unwrap_or_default().into();
@@ -258,15 +258,17 @@ fn default_queue_name(gateway_id: impl Display, route: &str) -> String {
     format!("weida-{gateway_id}.{route}")
 }
 
+/// Without `cx`, the names of default queues have a placeholder for the gateway's ID.
 fn connector_config(
     spec: &ComponentSpec<Amqp091Broker>,
-    gateway_id: impl Display,
+    cx: Option<&ComponentContext>,
 ) -> ConnectorConfig {
     let (instance, sources, sinks) = (spec.instance(), spec.sources.iter(), spec.sinks.iter());
     let sources = sources.map(|end| {
         let mut config = end.config.clone();
-        if !end.section.has("queue") {
-            config.queue = Some(default_queue_name(&gateway_id, end.spec.route.id.as_str()));
+        if let Some(cx) = cx.filter(|_| !end.section.has("queue")) {
+            let route = cx.routes.stable_name(&end.spec.route.id);
+            config.queue = Some(default_queue_name(cx.process.gateway_id, route.as_str()));
         }
         QueueSource {
             destination: end.spec.destination.clone(),
@@ -286,7 +288,7 @@ fn connector_config(
 
 fn check_channels(spec: &ComponentSpec<Amqp091Broker>, out: &mut Diagnostics) {
     let instance = spec.instance();
-    let needed = connector_config(spec, "ID").channel_count();
+    let needed = connector_config(spec, None).channel_count();
     let limit = instance.options.amqp.channel_max.map(Count::get);
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         report!(out, error "E007" at instance.section.value("amqp.channel_max"),

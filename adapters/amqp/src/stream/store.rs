@@ -5,8 +5,8 @@
 //! O hash("ends", broker URL, destination, queue)    position
 //! ```
 //!
-//! Both rows hold the same value. The first survives an edit of the route's destination or the
-//! broker's URL, and the second survives renaming the route or the broker.
+//! Both rows hold the same value. The first has the route's stable name, and survives renaming the
+//! route or editing its destination or the broker's URL. The second survives renaming the broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +98,7 @@ impl PositionStore {
         (route, destination): (&RouteId, &str),
         queue: &str,
     ) -> Self {
+        let route = cx.routes.stable_name(route);
         let by_name = ["name", &broker.name, route.as_str(), queue];
         Self(RowPair::new(
             cx,

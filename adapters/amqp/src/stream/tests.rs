@@ -1,4 +1,6 @@
-use weida_bridge::{ComponentContext, MemoryRouteTable};
+use weida_bridge::{
+    ComponentContext, MemoryRouteTable, RouteTable, RouteTableError, SinkHandle, SourceHandle,
+};
 
 use super::*;
 use crate::{Broker, URLS};
@@ -160,4 +162,32 @@ async fn stored_position_survives_edits_until_the_offset_is_changed() {
     ] {
         assert_eq!(run(&cx, ends, configured).await, expected, "{ends:?}");
     }
+}
+
+/// A route table in which the routes `a` and `b` have swapped names.
+#[derive(Debug)]
+struct SwappedRoutes;
+
+impl RouteTable for SwappedRoutes {
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
+        Err(RouteTableError::UnknownRoute)
+    }
+
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, RouteTableError> {
+        Err(RouteTableError::UnknownRoute)
+    }
+
+    fn stable_name(&self, route: &RouteId) -> RouteId {
+        RouteId::new(if route.as_str() == "a" { "b" } else { "a" })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_does_not_skip_to_the_position_of_the_route_whose_name_it_takes() {
+    let mut cx = MemoryRouteTable::new().context();
+    run(&cx, ("a", "x"), StreamOffset::First).await;
+    cx.routes = std::sync::Arc::new(SwappedRoutes);
+    assert_eq!(run(&cx, ("a", "y"), StreamOffset::First).await, FIRST);
+    let start = run(&cx, ("b", "x"), StreamOffset::First).await;
+    assert_eq!(start, Some(Start::Offset(5)));
 }

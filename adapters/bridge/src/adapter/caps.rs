@@ -205,6 +205,8 @@ pub struct SourceCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
+    /// Whether the source uses [`stable_name`](crate::RouteTable::stable_name).
+    pub needs_stable_name: bool,
     /// Whether the source can stream large payloads.
     pub streaming: Streaming,
     /// Whether every shard of a cluster can run this source, and receives a share of the messages.
@@ -252,6 +254,7 @@ impl SourceCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
+            needs_stable_name: false,
             streaming: Streaming::No,
             parallel: Support::No("the source exists only once"),
             losses: Vec::new(),

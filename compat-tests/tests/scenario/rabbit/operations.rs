@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use lapin::BasicProperties;
+use lapin::options::BasicPublishOptions;
 use lapin::types::AMQPValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::sleep;
-use weida_testkit::eventually;
+use weida_testkit::{eventually, free_port};
 
 use super::{Client, Harness, broker_gateway};
 use crate::broker_scenarios::StoringBroker;
@@ -143,4 +145,49 @@ pub(super) async fn operator_can_force_a_reconnect(
     assert!(eventually(|| harness.peer.seen().contains_key(&6), TIMEOUT).await);
     authenticated_push(gateway).await;
     client.take("down").await;
+}
+
+/// Each route keeps its default queue, and so its backlog and its bindings.
+pub(super) async fn default_queues_follow_routes_that_swap_names(
+    harness: &Harness,
+    client: &Client,
+) {
+    let folder = tempfile::tempdir().unwrap();
+    let start = async |names: [&str; 2]| {
+        let mut text = format!(
+            "[gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\
+             [admin]\nbind = \"127.0.0.1:{}\"\n[[broker]]\nname = 'rabbit'\nurl = '{}'\n",
+            free_port(),
+            harness.rabbit.url(),
+        );
+        for (name, key) in names.iter().zip(["swap-x", "swap-y"]) {
+            text += &format!(
+                "[[route]]\nname = '{name}'\n\
+                 from = {{ broker = 'rabbit', exchange = 'amq.topic', topic = '{key}' }}\n\
+                 to = {{ broker = 'rabbit', queue = '{key}' }}\n"
+            );
+        }
+        Gateway::run_in(folder.path().to_owned(), &text).await
+    };
+    let publish = async |key: &str| {
+        let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+        let (channel, exchange) = (&client.channel, "amq.topic".into());
+        let sent = channel.basic_publish(exchange, key.into(), options, key.as_bytes(), properties);
+        assert!(sent.await.unwrap().await.unwrap().is_ack());
+    };
+    for queue in ["swap-x", "swap-y"] {
+        client.queue(queue).await;
+    }
+    let mut gateway = start(["a", "b"]).await;
+    for route in ["a", "b"] {
+        let idle = format!(r#"weida_gateway_route_state{{route="{route}",state="idle"}}"#);
+        gateway.wait_for_metric(&idle, 1.0).await;
+    }
+    assert!(gateway.process.stop(TIMEOUT).await.unwrap().success());
+    publish("swap-x").await;
+    publish("swap-y").await;
+    let _gateway = start(["b", "a"]).await;
+    for queue in ["swap-x", "swap-y"] {
+        assert_eq!(client.take(queue).await.data, queue.as_bytes());
+    }
 }

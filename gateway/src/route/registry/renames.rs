@@ -32,10 +32,25 @@ impl RouteIdentity {
 
     /// Gives each of `routes` the value of its counterpart in `others`, one to one. Among equally
     /// good matches, the first one wins.
-    pub(crate) fn pair<T>(routes: &[Self], mut others: Vec<(Self, T)>) -> Vec<Option<T>> {
-        let mut pairs = Vec::from_iter(routes.iter().map(|_| None));
-        for rank in 0..4 {
-            for (route, pair) in routes.iter().zip(&mut pairs) {
+    pub(crate) fn pair<T>(routes: &[Self], others: Vec<(Self, T)>) -> Vec<Option<T>> {
+        Self::pair_preferring(routes.len(), routes, others)
+    }
+
+    /// Like [`pair`](Self::pair), but the routes after the first `count` get only an exact match,
+    /// or one that the first leave over.
+    pub(super) fn pair_preferring<T>(
+        count: usize,
+        routes: &[Self],
+        mut others: Vec<(Self, T)>,
+    ) -> Vec<Option<T>> {
+        let (mut pairs, all) = (Vec::from_iter(routes.iter().map(|_| None)), routes.len());
+        let inexact = |count| (1..4).map(move |rank| (rank, count));
+        for (rank, count) in [(0, all)]
+            .into_iter()
+            .chain(inexact(count))
+            .chain(inexact(all))
+        {
+            for (route, pair) in routes.iter().zip(&mut pairs).take(count) {
                 let is_match = |(other, _): &(Self, T)| other.0[rank] == route.0[rank];
                 if pair.is_none() {
                     let position = others.iter().position(is_match);

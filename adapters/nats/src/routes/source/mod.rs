@@ -36,7 +36,8 @@ pub(crate) fn source(
     let api = broker.nats.api_prefix();
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        let owner = [route.id.as_str(), &*broker.name, bucket.as_str()];
+        let name = cx.routes.stable_name(&route.id);
+        let owner = [name.as_str(), &*broker.name, bucket.as_str()];
         let is_two_way = broker.two_way_buckets.contains(bucket);
         // The route that writes to a two-way bucket restores its vanished keys.
         let forwarded = match is_two_way {
