@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use weida::extension_keys::SUBSCRIPTION_TAG;
 use weida::{
-    Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, PeerEvent, QueueConsumer,
-    Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
+    Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, Incoming, PeerEvent,
+    QueueConsumer, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
 };
 use weida_broker::{
     DeadLetterCause, MemoryStore, Message, OfferError, Queue, QueueKind, QueueLimits,
@@ -264,6 +265,14 @@ async fn lossy_relay(socket: UdpSocket, server: SocketAddr) {
     }
 }
 
+/// Returns a socket for [`lossy_relay`], the address in `url`, and the URL through that socket.
+async fn bind_relay(url: &str) -> (UdpSocket, SocketAddr, String) {
+    let server = url.split(['@', '/']).nth(3).unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let url = url.replace(server, &socket.local_addr().unwrap().to_string());
+    (socket, server.parse().unwrap(), url)
+}
+
 #[tokio::test]
 async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
     let client = Client::new();
@@ -272,9 +281,7 @@ async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
         for payload in payloads.clone() {
             queue.enqueue(Message::new("t", payload)).await.unwrap();
         }
-        let server = url.split(['@', '/']).nth(3).unwrap();
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let url = url.replace(server, &socket.local_addr().unwrap().to_string());
+        let (socket, server, url) = bind_relay(url).await;
         let consume = async {
             let consumer = client.consume(&url, None).await;
             for payload in &payloads {
@@ -283,12 +290,66 @@ async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
             consumer.close().await;
         };
         tokio::select! {
-            () = lossy_relay(socket, server.parse().unwrap()) => {}
+            () = lossy_relay(socket, server) => {}
             () = Box::pin(consume) => {}
         }
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
     .await;
+}
+
+/// A lost packet delays deliveries until the next consumer has subscribed.
+#[tokio::test]
+async fn consumers_that_follow_each_other_on_one_connection_keep_the_order() {
+    let client = Client::new();
+    with_queue(
+        QueueKind::Subscriptions,
+        &Arc::default(),
+        async |queue, url| {
+            let (socket, server, url) = bind_relay(url).await;
+            let consume = async {
+                // This keeps the connection open.
+                let _other = client.consume(&url, Some("other")).await;
+                client.consume(&url, Some("audit")).await.close().await;
+                let payloads = Vec::from_iter((0..100).map(|number| format!("{number:3000}")));
+                for payload in payloads.clone() {
+                    queue.enqueue(Message::new("t", payload)).await.unwrap();
+                }
+                for payload in &payloads[..30] {
+                    let consumer = client.consume(&url, Some("audit")).await;
+                    let message = consumer.recv().await.unwrap();
+                    assert_eq!(message.payload().trim_ascii(), payload.trim().as_bytes());
+                    message.ack_pipelined();
+                }
+            };
+            tokio::select! {
+                () = lossy_relay(socket, server) => {}
+                () = Box::pin(consume) => {}
+            }
+        },
+    )
+    .await;
+}
+
+/// A queue finds a subscription in this way if it is older than the queue.
+#[tokio::test]
+async fn consumer_that_is_found_by_its_credit_keeps_its_tag() {
+    let (server, client) = (Client::new(), Client::new());
+    let (listener, identity) = (server.runtime.listener(), Identity::generate().unwrap());
+    let key = identity.fingerprint().unwrap();
+    let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), ServerTls::new(identity));
+    let (binding, acceptor) = (binding.await.unwrap(), listener.acceptor("/jobs").unwrap());
+    let url = format!("weida://{key}@{}/jobs", binding.local_addr());
+    let consumer = client.consume(&url, None).await;
+    let grant = loop {
+        if let Incoming::Credit(grant) = acceptor.accept().await.unwrap() {
+            break grant;
+        }
+    };
+    let found = acceptor.consumer(grant.id, &grant.filter).unwrap();
+    found.deliver(TransferMeta::default(), b"1").await.unwrap();
+    let message = receive(&consumer, "1").await;
+    assert!(message.meta().extension(SUBSCRIPTION_TAG).is_some());
 }
 
 #[tokio::test]

@@ -7,7 +7,10 @@ use crate::{
     caps,
     cbor::{Reader, Writer},
     error::{DecodeError, EncodeError},
+    extension::read_value,
 };
+
+const TAG: u64 = 64;
 
 /// Header of a SUBSCRIBE or UNSUBSCRIBE frame. Path and filter identify the subscription within its
 /// connection.
@@ -22,16 +25,19 @@ pub struct SubscriptionHeader<'a> {
     pub max_age_ms: Option<u64>,
     /// Key 3: highest layer to deliver, 0 to 15. Radio endpoints only.
     pub max_layer: Option<u8>,
+    /// Extension key 64: a number that a queue repeats in each delivery to this subscription.
+    pub tag: Option<u64>,
 }
 
 impl<'a> SubscriptionHeader<'a> {
-    /// Creates a header without the radio options.
+    /// Creates a header without the optional keys.
     pub const fn new(endpoint: &'a str, filter: &'a str) -> Self {
         Self {
             endpoint,
             filter,
             max_age_ms: None,
             max_layer: None,
+            tag: None,
         }
     }
 
@@ -44,7 +50,12 @@ impl<'a> SubscriptionHeader<'a> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
         let (mut endpoint, mut pattern, mut max_age_ms, mut max_layer) = (None, None, None, None);
+        let mut tag = None;
         while let Some(key) = reader.key(&mut keys)? {
+            if key == TAG {
+                // Another application may use this key differently, so no value is an error.
+                tag = read_value(&mut { reader }, key).and_then(|value| value.as_uint());
+            }
             match key {
                 0 => endpoint = Some(reader.text(key, caps::MAX_ENDPOINT_BYTES)?),
                 1 => pattern = Some(read_filter(&mut reader, key)?),
@@ -59,6 +70,7 @@ impl<'a> SubscriptionHeader<'a> {
             filter: require(pattern, 1)?,
             max_age_ms,
             max_layer,
+            tag,
         })
     }
 }
@@ -74,7 +86,11 @@ impl FrameHeader for SubscriptionHeader<'_> {
     }
 
     fn write<B: EncodeBuf>(&self, out: &mut B) {
-        let optional_keys = count_present(&[self.max_age_ms.is_some(), self.max_layer.is_some()]);
+        let optional_keys = count_present(&[
+            self.max_age_ms.is_some(),
+            self.max_layer.is_some(),
+            self.tag.is_some(),
+        ]);
         let mut map = Writer::new(out);
         map.map(optional_keys.saturating_add(2));
         map.text_key(0, self.endpoint);
@@ -84,6 +100,9 @@ impl FrameHeader for SubscriptionHeader<'_> {
         }
         if let Some(max_layer) = self.max_layer {
             map.uint_key(3, max_layer.into());
+        }
+        if let Some(tag) = self.tag {
+            map.uint_key(TAG, tag);
         }
     }
 }

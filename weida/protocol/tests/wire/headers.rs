@@ -541,6 +541,7 @@ fn headers_carry_no_credentials_or_resumption_state() {
         filter,
         max_age_ms,
         max_layer,
+        tag: _,
     } = SubscriptionHeader::new("/x", "a");
     assert_eq!(
         (endpoint, filter, max_age_ms, max_layer),

@@ -264,10 +264,10 @@ proptest! {
     fn subscription_round_trips(
         endpoint in text(512), filter in any_filter(),
         max_age_ms in any::<Option<u64>>(), max_layer in option::of(0u8..16),
-        is_subscribe in any::<bool>(),
+        tag in any::<Option<u64>>(), is_subscribe in any::<bool>(),
     ) {
         let header =
-            SubscriptionHeader { endpoint: &endpoint, filter: &filter, max_age_ms, max_layer };
+            SubscriptionHeader { endpoint: &endpoint, filter: &filter, max_age_ms, max_layer, tag };
         let kind = if is_subscribe { FrameKind::Subscribe } else { FrameKind::Unsubscribe };
         let frame = frame_of(kind, &header);
         prop_assert_eq!(SubscriptionHeader::decode(header_of(kind, &frame)), Ok(header));

@@ -6,6 +6,7 @@ use weida_core::{PeerIdentity, Result};
 
 use crate::connection::{Connection, ConnectionId, start_stream};
 use crate::cursor::RequestedReport;
+use crate::extension_keys::SUBSCRIPTION_TAG;
 use crate::transfer::{OutgoingTransfer, TransferMeta};
 
 /// Identifies a consumer by its [`ConnectionId`].
@@ -24,14 +25,16 @@ pub struct Consumer {
     connection: Connection,
     path: Arc<str>,
     filter: Arc<str>,
+    tag: Option<u64>,
 }
 
 impl Consumer {
-    pub(crate) fn new(connection: Connection, path: &str, filter: &str) -> Self {
+    pub(crate) fn new(connection: Connection, path: &str, filter: &str, tag: Option<u64>) -> Self {
         Self {
             connection,
             path: path.into(),
             filter: filter.into(),
+            tag,
         }
     }
 
@@ -76,7 +79,11 @@ impl Consumer {
     /// # Cancel safety
     ///
     /// Same as [`Peer::open`](crate::Peer::open).
-    pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
+    pub async fn open(&self, mut meta: TransferMeta) -> Result<OutgoingTransfer> {
+        if let Some(tag) = self.tag {
+            // This fails only if the caller has set the key itself.
+            let _: Result<(), _> = meta.extensions.insert(SUBSCRIPTION_TAG, &tag.into());
+        }
         let report = RequestedReport::tracked(&self.connection, &meta.report)?;
         let head = meta.frame(&self.path, &report)?;
         let started = start_stream(&self.connection, &self.path, head, None).await;

@@ -145,6 +145,7 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
         Connection::clone(connection),
         header.endpoint,
         header.filter,
+        header.tag,
     );
     Some((queue, Incoming::Subscribed(consumer)))
 }

@@ -107,11 +107,15 @@ impl SubscriptionRegistry {
         paths.flat_map(|path| path.list(connection)).collect()
     }
 
-    /// Returns whether `connection` has subscribed to `filter` at `path`.
-    pub(crate) fn has_filter(&self, connection: ConnectionId, path: &str, filter: &str) -> bool {
+    /// Returns the options with which `connection` has subscribed to `filter` at `path`, if it has.
+    pub(crate) fn options(
+        &self,
+        connection: ConnectionId,
+        path: &str,
+        filter: &str,
+    ) -> Option<FilterOptions> {
         let state = self.state.lock();
-        let path = state.paths.get(path);
-        path.is_some_and(|path| path.has_filter(connection, filter))
+        state.paths.get(path)?.options(connection, filter)
     }
 
     /// Records a filter for a connection, regardless of which endpoint serves the path.

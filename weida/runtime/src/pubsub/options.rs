@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use weida_protocol::SubscriptionHeader;
 
-/// The options of one filter, or the combined options of several. Only radios use them.
+/// The options of one filter, or the combined options of several. Only radios use the limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FilterOptions {
     /// Maximum age of a segment.
     pub(crate) max_age: Option<Duration>,
     /// Highest layer to send, or `None` for all layers.
     pub(crate) max_layer: Option<u8>,
+    /// The number that a queue repeats in its deliveries.
+    pub(crate) tag: Option<u64>,
 }
 
 impl FilterOptions {
@@ -18,6 +20,7 @@ impl FilterOptions {
         Self {
             max_age: header.max_age_ms.map(Duration::from_millis),
             max_layer: header.max_layer,
+            tag: header.tag,
         }
     }
 
@@ -37,6 +40,7 @@ impl FilterOptions {
         Self {
             max_age: ages.into_iter().flatten().min(),
             max_layer: self.max_layer.zip(other.max_layer).map(|(a, b)| a.max(b)),
+            tag: None,
         }
     }
 }
@@ -55,6 +59,7 @@ mod tests {
         let options = |max_age: Option<u64>, max_layer| FilterOptions {
             max_age: max_age.map(Duration::from_millis),
             max_layer,
+            tag: None,
         };
         let unrestricted = FilterOptions::default();
         for (a, b, merged) in [

@@ -124,11 +124,13 @@ impl PathSubscriptions {
     }
 
     pub(super) fn has_filter(&self, connection: ConnectionId, filter: &str) -> bool {
+        self.options(connection, filter).is_some()
+    }
+
+    pub(super) fn options(&self, connection: ConnectionId, filter: &str) -> Option<FilterOptions> {
         let state = self.state.lock();
-        let member = state.by_connection.get(&connection);
-        member
-            .and_then(|index| state.members[*index as usize].as_ref())
-            .is_some_and(|member| member.filters.contains_key(filter))
+        let member = state.members[*state.by_connection.get(&connection)? as usize].as_ref()?;
+        Some(member.filters.get(filter)?.options)
     }
 
     /// Returns the path together with each filter of `connection`.

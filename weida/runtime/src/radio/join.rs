@@ -42,6 +42,10 @@ impl JoinTerms {
         if max_layer.is_some_and(|layer| layer >= super::MAX_SEGMENT_LAYERS) {
             return Err(Error::LimitExceeded(None));
         }
-        Ok(FilterOptions { max_age, max_layer })
+        Ok(FilterOptions {
+            max_age,
+            max_layer,
+            tag: None,
+        })
     }
 }

@@ -48,8 +48,13 @@ impl Acceptor {
     pub fn consumer(&self, id: ConsumerId, filter: &str) -> Option<Consumer> {
         let registry = self.table.registry()?;
         let connection = self.runtime.connections.get(id.0)?;
-        let is_subscribed = registry.has_filter(id.0, self.path(), filter);
-        is_subscribed.then(|| Consumer::new((*connection).clone(), self.path(), filter))
+        let tag = registry.options(id.0, self.path(), filter)?.tag;
+        Some(Consumer::new(
+            (*connection).clone(),
+            self.path(),
+            filter,
+            tag,
+        ))
     }
 
     /// Receives the next stream, flow or subscription event.

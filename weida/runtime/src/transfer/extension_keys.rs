@@ -16,3 +16,5 @@ pub const EARLIER_HOPS: u64 = 77;
 pub const FORWARDED_PRINCIPAL: u64 = 78;
 /// A producer's name and the message's sequence number, as a list of a text and an integer.
 pub const PRODUCER_SEQUENCE: u64 = 79;
+/// The tag of the SUBSCRIBE that a delivery is for. [`Consumer::open`](crate::Consumer::open) sets it.
+pub const SUBSCRIPTION_TAG: u64 = 83;

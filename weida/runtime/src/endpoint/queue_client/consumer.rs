@@ -168,8 +168,11 @@ impl QueueConsumer {
                 Some(transfer) => transfer,
                 None => self.wait_for_transfer().await?,
             };
-            // The queue has already requeued the messages of a lost connection.
-            if !transfer.is_connection_lost() {
+            if self.sessions.is_for_predecessor(&transfer) {
+                // It would overtake the messages that the predecessor has returned.
+                Acker::new(&transfer, None).release();
+            } else if !transfer.is_connection_lost() {
+                // Otherwise the queue has already requeued it.
                 let acker = self.sessions.acker(&transfer);
                 return Ok((transfer, acker));
             }

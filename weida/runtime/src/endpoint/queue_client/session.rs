@@ -19,6 +19,7 @@ use super::{ConsumerOptions, DELETE_SUBSCRIPTION_CONTENT_TYPE, SUBSCRIPTION_CONT
 use crate::connection::{Connection, EncodedHead, StartError, whole_transfer};
 use crate::cursor::RequestedReport;
 use crate::dispatch::{CreditGrant, EndpointHandler, PathRegistration, ServedConnection};
+use crate::extension_keys::SUBSCRIPTION_TAG;
 use crate::identity::IdentitySource;
 use crate::queue::EndpointQueue;
 use crate::slot::{ConnectionHook, InstallFuture};
@@ -52,6 +53,8 @@ impl AckListener for Credit {
     }
 }
 
+static NEXT_TAG: AtomicU64 = AtomicU64::new(0);
+
 /// The state that a consumer shares with its sessions.
 pub(super) struct Sessions {
     pub(super) options: ConsumerOptions,
@@ -59,6 +62,8 @@ pub(super) struct Sessions {
     pub(super) tasks: TaskTracker,
     /// Cancelled when the consumer is dropped.
     pub(super) dropped: CancellationToken,
+    /// Tells this consumer's deliveries from those of an earlier one on the same connection.
+    tag: u64,
     has_connected: AtomicBool,
     /// Whether the queue has closed the connection for another consumer, and has delivered nothing
     /// since. Replacing that one in turn would never end.
@@ -88,12 +93,19 @@ impl Sessions {
             inbox: Arc::new(EndpointQueue::new(inbox_capacity)),
             tasks: TaskTracker::new(),
             dropped: CancellationToken::new(),
+            tag: NEXT_TAG.fetch_add(1, Ordering::Relaxed),
             has_connected: AtomicBool::new(false),
             is_standby: AtomicBool::new(false),
             identity,
             instance: OnceLock::new(),
             active: Mutex::default(),
         }
+    }
+
+    /// Returns whether the queue sent `transfer` to a consumer that has been dropped since.
+    pub(super) fn is_for_predecessor(&self, transfer: &IncomingTransfer) -> bool {
+        let tag = transfer.meta().extension(SUBSCRIPTION_TAG);
+        tag.is_some_and(|tag| tag.as_uint() != Some(self.tag))
     }
 
     pub(super) fn acker(&self, transfer: &IncomingTransfer) -> Acker {
@@ -203,6 +215,7 @@ impl ConnectionHook for Sessions {
                 registration: Arc::new(table.register_when_free(&path, &handler).await?),
                 connection: Connection::clone(connection),
                 filter,
+                tag: self.tag,
                 credit: Arc::new(Credit {
                     limit: AtomicU64::new(self.options.prefetch.max(1).into()),
                     raised: Notify::new(),
@@ -252,6 +265,7 @@ struct Session {
     connection: Connection,
     registration: Arc<PathRegistration>,
     filter: Filter,
+    tag: u64,
     credit: Arc<Credit>,
     is_standby: bool,
     stop: CancellationToken,
@@ -297,7 +311,10 @@ impl Session {
 
     /// Sends a SUBSCRIBE or UNSUBSCRIBE, and waits until no later frame can overtake it.
     async fn send_and_wait(&self, kind: FrameKind) -> Result<()> {
-        let header = SubscriptionHeader::new(self.registration.path(), &self.filter);
+        let header = SubscriptionHeader {
+            tag: (kind == FrameKind::Subscribe).then_some(self.tag),
+            ..SubscriptionHeader::new(self.registration.path(), &self.filter)
+        };
         let frame = EncodedHead::encode(kind, &header)?;
         let stream = self.connection.send_frame(frame).await?;
         // A rejected or lost frame needs no further wait.
