@@ -22,7 +22,7 @@ pub(super) struct Pauses {
     /// All routes of the latest configuration, each with its name.
     routes: Vec<(RouteIdentity, String)>,
     /// The names of the paused routes.
-    paused: HashSet<String>,
+    pub(super) paused: HashSet<String>,
     /// Whether the row has been read, which happens only in a cluster.
     is_stored: bool,
 }
@@ -36,12 +36,12 @@ impl Pauses {
     }
 
     /// Switches to the routes of `config`, and returns the names that were paused before.
-    fn carry(&mut self, config: &Config) -> HashSet<String> {
+    pub(super) fn carry(&mut self, config: &Config) -> HashSet<String> {
         let routes = config.routes.iter().chain(&config.disabled_routes);
         let entry = |route: &RouteConfig| (RouteIdentity::of(route), route.route.id.to_string());
         let before = std::mem::replace(&mut self.routes, routes.map(entry).collect());
         let identities = Vec::from_iter(self.routes.iter().map(|(identity, _)| *identity));
-        let old_names = RouteIdentity::pair(&identities, before);
+        let old_names = RouteIdentity::pair_preferring(config.routes.len(), &identities, before);
         let was_paused = std::mem::take(&mut self.paused);
         for ((_, name), old_name) in self.routes.iter().zip(&old_names) {
             let is_paused = match old_name {

@@ -234,6 +234,15 @@ mod tests {
         Vec::from_iter(names.chain(lost)).join(" ")
     }
 
+    #[test]
+    fn disabled_copy_takes_no_pause_either() {
+        let mut pauses = super::super::pauses::Pauses::default();
+        pauses.carry(&config("a:x"));
+        pauses.paused.insert("a".to_owned());
+        pauses.carry(&config("a:y -old:x"));
+        assert_eq!(Vec::from_iter(pauses.paused), ["a"]);
+    }
+
     /// Applies one configuration after the other. A route with `*` runs on several shards.
     fn check(steps: &[(&str, &str)]) {
         let mut names = StableNames::default();
