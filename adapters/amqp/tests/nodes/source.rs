@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
@@ -126,6 +126,31 @@ async fn paused_route_releases_its_messages_once_and_in_order() {
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     assert_eq!(probe.seen(), 2);
+    drop(peer);
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn transfer_in_flight_during_a_short_pause_does_not_overtake_released_messages() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    probe.stall();
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
+    let first = peer.send(link, &message("a", "1")).await;
+    assert!(eventually(|| harness.metrics.prefetch_used.get() == 1, TIMEOUT).await);
+
+    let paused_at = Instant::now();
+    probe.pause(true);
+    assert!(eventually(|| harness.metrics.prefetch_used.get() == 0, TIMEOUT).await);
+    probe.pause(false);
+    probe.resume();
+    sleep(Duration::from_millis(50)).await;
+    // The broker has not read the withdrawal of its credit yet.
+    let late = peer.send(link, &message("a", "2")).await;
+    assert_eq!(peer.outcome(first).await, DeliveryState::Released);
+    let is_released = peer.outcome(late).await == DeliveryState::Released;
+    assert!(is_released || paused_at.elapsed() >= Duration::from_secs(1));
     drop(peer);
     harness.stop().await;
 }

@@ -36,6 +36,9 @@ use crate::stream::{StreamPosition, Verdict};
 
 /// Bytes of unsettled messages above which the session window is not extended.
 const MAX_UNSETTLED_BYTES: usize = 8 << 20;
+/// How long no transfer must arrive before withdrawn credit is restored. A transfer under the old
+/// credit would overtake the released messages, and not every broker answers a flow's `echo`.
+const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The timeout for delivering a reply if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +70,8 @@ pub(super) struct ReceivingLink<'a> {
     /// address may be a subscription that ends with its link.
     stream: Option<StreamKind>,
     state: ReceiveState,
+    /// Until when transfers under the withdrawn credit may still arrive.
+    quiet_at: Option<Instant>,
     prefetch: Prefetch,
     /// Whether the link is recalling its messages because their locks would expire.
     is_overdue: bool,
@@ -94,6 +99,7 @@ impl<'a> ReceivingLink<'a> {
                 .stream
                 .filter(|kind| *kind == StreamKind::EventHub || !reader.config.route.is_request),
             state: ReceiveState::Consuming,
+            quiet_at: None,
             prefetch: Prefetch::new(reader.config.from.credit.as_u32(), reader.stream.is_none()),
             is_overdue: false,
             unsettled: BTreeMap::new(),
@@ -128,7 +134,7 @@ impl<'a> ReceivingLink<'a> {
                 self.is_overdue |= self.prefetch.on_overdue(self.unsettled.len());
                 self.apply_window(connection);
             }
-            self.update_state(drain_deadline.is_some(), connection);
+            self.update_state(drain_deadline.is_some(), connection, now);
             while let Some(event) = connection.receive()? {
                 match event {
                     Event::Delivered(link, delivery) if link == self.link => {
@@ -168,6 +174,7 @@ impl<'a> ReceivingLink<'a> {
                 .into_iter()
                 .chain(drain_deadline)
                 .chain(self.lock_deadline())
+                .chain(self.quiet_at)
                 .chain(self.position.deadline().filter(|_| is_consuming))
                 .min();
             tokio::select! {
@@ -195,14 +202,25 @@ impl<'a> ReceivingLink<'a> {
     }
 
     /// Withdraws or restores credit, and releases recalled messages.
-    fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection) {
+    fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection, now: Instant) {
         // Only a new link reads the released messages of a stream again.
         let must_reattach = self.state != ReceiveState::Consuming
             && self.position.is_known()
             && self.stream.is_some();
+        self.quiet_at.take_if(|at| *at <= now);
         self.is_overdue &= self.source.outstanding() > 0;
-        let should_consume =
-            !is_stopping && !self.source.is_suspended() && !must_reattach && !self.is_overdue;
+        let must_wait = must_reattach || self.is_overdue || self.quiet_at.is_some();
+        let may_consume = !is_stopping && !self.source.is_suspended() && !must_wait;
+        if self.state != ReceiveState::Consuming && (may_consume || self.source.outstanding() == 0)
+        {
+            // More follows the silence if the session window is closed or a message is incomplete.
+            let is_full = self.unsettled_bytes >= MAX_UNSETTLED_BYTES && !self.recalled.is_empty();
+            if is_full || connection.machine().partial_bytes() > 0 {
+                self.release_recalled(connection);
+                self.quiet_at = Some(now + QUIET_TIME);
+            }
+        }
+        let should_consume = may_consume && self.quiet_at.is_none();
         let next = match self.state {
             _ if should_consume => ReceiveState::Consuming,
             ReceiveState::Consuming | ReceiveState::Recalling if self.source.outstanding() > 0 => {
@@ -215,17 +233,22 @@ impl<'a> ReceivingLink<'a> {
         let previous = std::mem::replace(&mut self.state, next);
         if previous == ReceiveState::Consuming && next != ReceiveState::Consuming {
             connection.machine().withdraw_credit(self.link);
+            self.quiet_at = Some(now + QUIET_TIME);
             self.source.recall();
         }
         if next != ReceiveState::Recalling {
-            let mut recalled = std::mem::take(&mut self.recalled);
-            recalled.sort_unstable();
-            for tag in recalled {
-                self.settle(tag, DeliveryState::Released, connection);
-            }
+            self.release_recalled(connection);
         }
         if previous != ReceiveState::Consuming && next == ReceiveState::Consuming {
             connection.machine().restore_credit(self.link);
+        }
+    }
+
+    fn release_recalled(&mut self, connection: &mut BrokerConnection) {
+        let mut recalled = std::mem::take(&mut self.recalled);
+        recalled.sort_unstable();
+        for tag in recalled {
+            self.settle(tag, DeliveryState::Released, connection);
         }
     }
 
@@ -262,7 +285,9 @@ impl<'a> ReceivingLink<'a> {
         // The transfer was in flight when the credit was withdrawn.
         let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
         let mut lock = None;
-        if !is_returned {
+        if is_returned {
+            self.quiet_at = Some(now + QUIET_TIME);
+        } else {
             let message = decode(&delivery);
             let in_stream = self.stream.zip(message.as_ref().ok());
             let located = in_stream.and_then(|(kind, message)| kind.locate(message));
