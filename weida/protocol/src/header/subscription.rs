@@ -53,7 +53,7 @@ impl<'a> SubscriptionHeader<'a> {
         let mut tag = None;
         while let Some(key) = reader.key(&mut keys)? {
             if key == TAG {
-                // Another application may use this key differently, so no value is an error.
+                // Another application may use this key differently, so other types are ignored.
                 tag = read_value(&mut { reader }, key).and_then(|value| value.as_uint());
             }
             match key {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use weida_protocol::SubscriptionHeader;
 
-/// The options of one filter, or the combined options of several. Only radios use the limits.
+/// The options of one filter, or the combined options of several. Radios use the age and the
+/// layer, and queues use the tag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FilterOptions {
     /// Maximum age of a segment.

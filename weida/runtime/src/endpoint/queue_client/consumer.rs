@@ -172,7 +172,7 @@ impl QueueConsumer {
                 // It would overtake the messages that the predecessor has returned.
                 Acker::new(&transfer, None).release();
             } else if !transfer.is_connection_lost() {
-                // Otherwise the queue has already requeued it.
+                // The messages of a lost connection are skipped, because the queue requeues them.
                 let acker = self.sessions.acker(&transfer);
                 return Ok((transfer, acker));
             }

@@ -36,8 +36,9 @@ use crate::stream::{StreamPosition, Verdict};
 
 /// Bytes of unsettled messages above which the session window is not extended.
 const MAX_UNSETTLED_BYTES: usize = 8 << 20;
-/// How long no transfer must arrive before withdrawn credit is restored. A transfer under the old
-/// credit would overtake the released messages, and not every broker answers a flow's `echo`.
+/// The time without a transfer after which withdrawn credit may be restored. A transfer under the
+/// old credit would overtake the released messages. A flow with `echo` cannot replace this wait,
+/// because the answer is optional.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The timeout for delivering a reply if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -213,7 +214,8 @@ impl<'a> ReceivingLink<'a> {
         let may_consume = !is_stopping && !self.source.is_suspended() && !must_wait;
         if self.state != ReceiveState::Consuming && (may_consume || self.source.outstanding() == 0)
         {
-            // More follows the silence if the session window is closed or a message is incomplete.
+            // The broker may still hold transfers for this link if the session window is closed or a
+            // message is incomplete. Releasing reopens the window, and the wait starts again.
             let is_full = self.unsettled_bytes >= MAX_UNSETTLED_BYTES && !self.recalled.is_empty();
             if is_full || connection.machine().partial_bytes() > 0 {
                 self.release_recalled(connection);

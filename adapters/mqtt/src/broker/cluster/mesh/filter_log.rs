@@ -30,8 +30,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1100);
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a read from a server that lags.
 const LAG_DELAY: Duration = Duration::from_millis(1);
-/// How long a read may return nothing new before its end, which it never reaches in a log that was
-/// replaced. New filters wait meanwhile, so with [`CONFIRM_TIMEOUT`] this bounds a SUBACK's delay.
+/// The time without a new record after which an unfinished read fails. A read of a log that was
+/// replaced would otherwise wait for records that no longer exist.
+/// New filters wait meanwhile, so with [`CONFIRM_TIMEOUT`] this bounds a SUBACK's delay.
 const MAX_LAG: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -200,7 +200,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
                 true
             }
-            // A QoS 2 message that only its routes lack must not overtake the withheld one either.
+            // A resent QoS 2 message goes to its routes again, and must not overtake the withheld
+            // message there.
             None if self.must_resend && !is_first => {
                 return (PublishVerdict::Withheld, DispatchResult::default());
             }

@@ -28,8 +28,8 @@ pub(crate) struct AddedOutputs {
 
 impl AddedOutputs {
     pub(crate) fn extend(&mut self, outputs: Vec<RouteOutput>) {
-        // A socket without peers takes none, however many reloads there are. But dropping a handle
-        // also ends the requests of the route's earlier handles.
+        // A socket without peers never takes these outputs, so closed ones are removed here. That
+        // must wait while requests are open: dropping a handle also ends those of earlier handles.
         if Arc::strong_count(&self.open_requests) == 1 {
             self.outputs.retain(|output| !output.handle.is_closed());
         }
