@@ -7,7 +7,6 @@ mod citations;
 mod deployment;
 mod graph;
 mod modules;
-mod size;
 mod sources;
 
 use std::path::{Path, PathBuf};

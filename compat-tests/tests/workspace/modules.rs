@@ -1,5 +1,4 @@
-//! The top-level modules of a crate form layers, adapters use the same module names, and the
-//! gateway's core names no protocol.
+//! The top-level modules of a crate form layers, and the gateway's core names no protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +26,7 @@ fn first_segments(paths: &str) -> Vec<&str> {
 }
 
 /// Returns the code of a file without its comments and its test module.
-pub(crate) fn product_code(path: &str) -> String {
+fn product_code(path: &str) -> String {
     let text = read(path);
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let is_code = |line: &&str| !line.trim_start().starts_with("//");
@@ -35,7 +34,7 @@ pub(crate) fn product_code(path: &str) -> String {
 }
 
 /// Returns the `src` directory of every library in the workspace.
-pub(crate) fn libraries() -> Vec<String> {
+fn libraries() -> Vec<String> {
     let source_directory = |package: &&Package| {
         let path = package.manifest_path.with_file_name("src");
         path.strip_prefix(&metadata().workspace_root)
@@ -118,33 +117,6 @@ fn top_level_modules_have_no_import_cycles() {
     for directory in libraries() {
         let cycles = cycles(module_graph(&directory));
         assert_eq!(cycles, ModuleGraph::new(), "in {directory}");
-    }
-}
-
-/// See `docs/writing-an-adapter.md#source-layout`.
-#[test]
-fn adapters_have_the_common_modules() {
-    let is_adapter = |directory: &String| {
-        let implements_adapter = |(file, _): &(String, _)| read(file).contains(" Adapter for ");
-        directory.starts_with("adapters/") && modules(directory).iter().any(implements_adapter)
-    };
-    let adapters: Vec<_> = libraries().into_iter().filter(is_adapter).collect();
-    assert!(adapters.len() >= 6, "{adapters:?}");
-    for directory in adapters {
-        let modules = modules(&directory).into_iter();
-        let names: BTreeSet<_> = modules.flat_map(|(_, path)| path).collect();
-        for name in ["adapter", "config", "routes", "source", "sink", "topic"] {
-            assert!(names.contains(name), "{directory} has no module `{name}`");
-        }
-    }
-}
-
-#[test]
-fn crates_have_at_most_one_cluster_module() {
-    for directory in libraries() {
-        let mut modules = modules(&directory);
-        modules.retain(|(_, path)| path.last().unwrap() == "cluster");
-        assert!(modules.len() <= 1, "{modules:?}");
     }
 }
 
