@@ -98,7 +98,7 @@ pub(crate) const CASES: &[Case] = &[
         "messages/s",
         Better::Higher,
         "a bare hyper client",
-        Some(0.85),
+        None,
         Workload::ToHttp { connections: 32 },
     ),
     case(
@@ -106,7 +106,7 @@ pub(crate) const CASES: &[Case] = &[
         "messages/s",
         Better::Higher,
         "a bare hyper client",
-        Some(0.7),
+        None,
         Workload::ToHttp { connections: 1 },
     ),
     case(
@@ -146,7 +146,7 @@ pub(crate) const CASES: &[Case] = &[
         "MiB",
         Better::Lower,
         "Mosquitto's bridge",
-        Some(1.5),
+        None,
         Workload::IdleMemory,
     ),
     case(

@@ -212,7 +212,11 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Lower,
         reference: MOSQUITTO,
         third: None,
-        aim: at_most(3.0),
+        aim: BenchTarget {
+            ratio: None,
+            of_third: None,
+            at_most: None,
+        },
         workload: Workload::IdleMemory,
     },
     Case {

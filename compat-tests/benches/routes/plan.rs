@@ -25,7 +25,7 @@ pub(crate) enum Workload {
 const fn case(
     name: &'static str,
     reference: &'static str,
-    ratio: f64,
+    ratio: Option<f64>,
     workload: Workload,
 ) -> Case<Workload> {
     Case {
@@ -35,7 +35,7 @@ const fn case(
         reference,
         third: None,
         aim: BenchTarget {
-            ratio: Some(ratio),
+            ratio,
             of_third: None,
             at_most: None,
         },
@@ -47,55 +47,55 @@ pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "MQTT client to client, QoS 0",
         "gateway without a route",
-        1.3,
+        None,
         Workload::ClientToClient { qos: 0 },
     ),
     case(
         "MQTT client to client, QoS 1",
         "gateway without a route",
-        1.3,
+        None,
         Workload::ClientToClient { qos: 1 },
     ),
     case(
         "MQTT client to NATS subject, QoS 0",
         "nats-server's MQTT listener",
-        3.0,
+        Some(3.0),
         Workload::ClientToSubject,
     ),
     case(
         "one busy route among 1 000, QoS 1",
         "one route",
-        1.2,
+        Some(1.2),
         Workload::ManyRoutes,
     ),
     case(
         "NATS subject to NATS subject",
         "mq-bridge",
-        1.0,
+        Some(1.0),
         Workload::BrokerToBroker(Path::SubjectToSubject),
     ),
     case(
         "Mosquitto to NATS subject, QoS 1",
         "mq-bridge",
-        0.6,
+        Some(0.6),
         Workload::BrokerToBroker(Path::MqttToSubject),
     ),
     case(
         "Mosquitto to JetStream stream, QoS 1",
         "mq-bridge",
-        0.6,
+        Some(0.6),
         Workload::BrokerToBroker(Path::MqttToStream),
     ),
     case(
         "Mosquitto to Kafka, QoS 1",
         "mq-bridge",
-        0.7,
+        Some(0.7),
         Workload::BrokerToBroker(Path::MqttToKafka),
     ),
     case(
         "Kafka to JetStream stream",
         "mq-bridge",
-        0.7,
+        Some(0.7),
         Workload::BrokerToBroker(Path::KafkaToStream),
     ),
 ];

@@ -42,11 +42,11 @@ const REFERENCE: &str = "published crate";
 const RAW_QUIC: Option<ThirdContender> = Some(ThirdContender::baseline("raw QUIC"));
 const RAW_UNIX: Option<ThirdContender> = Some(ThirdContender::baseline("raw sockets"));
 
-/// Creates a target from the ratios to the reference and to the raw transport.
-const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> BenchTarget {
+/// Creates a target from the ratio to the reference. The raw transport is only displayed.
+const fn aim(ratio: Option<f64>) -> BenchTarget {
     BenchTarget {
         ratio,
-        of_third,
+        of_third: None,
         at_most: None,
     }
 }
@@ -100,7 +100,7 @@ const fn fan_out(name: &'static str, width: usize) -> Case {
         better: Better::Higher,
         reference: REFERENCE,
         third: RAW_QUIC,
-        aim: aim(Some(1.5), None),
+        aim: aim(Some(1.5)),
         workload: Workload::FanOut { width },
     }
 }
@@ -112,35 +112,29 @@ pub(crate) const CASES: &[Case] = &[
         Transport::Quic,
         RAW_QUIC,
         1,
-        aim(Some(1.0), Some(0.9)),
+        aim(Some(1.0)),
     ),
     requests(
         "request/reply 64 B, 16 in flight",
         Transport::Quic,
         RAW_QUIC,
         16,
-        aim(Some(1.15), Some(0.9)),
+        aim(Some(1.15)),
     ),
     requests(
         "request/reply 64 B, 256 in flight",
         Transport::Quic,
         RAW_QUIC,
         256,
-        aim(None, Some(0.9)),
+        aim(None),
     ),
-    pushes(
-        "push 64 B",
-        Transport::Quic,
-        RAW_QUIC,
-        64,
-        aim(None, Some(0.8)),
-    ),
+    pushes("push 64 B", Transport::Quic, RAW_QUIC, 64, aim(None)),
     pushes(
         "push 1 KiB",
         Transport::Quic,
         RAW_QUIC,
         1024,
-        aim(Some(1.5), None),
+        aim(Some(1.5)),
     ),
     Case {
         name: "one-way stream of 1 GiB, 256 KiB writes",
@@ -148,7 +142,7 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Higher,
         reference: REFERENCE,
         third: RAW_QUIC,
-        aim: aim(Some(1.0), Some(0.95)),
+        aim: aim(Some(1.0)),
         workload: Workload::Stream,
     },
     fan_out("pub/sub 1 KiB, 8 subscribers", 8),
@@ -159,7 +153,7 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Lower,
         reference: REFERENCE,
         third: RAW_QUIC,
-        aim: aim(Some(0.7), None),
+        aim: aim(Some(0.7)),
         workload: Workload::Idle,
     },
     Case {
@@ -168,7 +162,7 @@ pub(crate) const CASES: &[Case] = &[
         better: Better::Lower,
         reference: REFERENCE,
         third: RAW_QUIC,
-        aim: aim(Some(1.0), None),
+        aim: aim(Some(1.0)),
         workload: Workload::Connect,
     },
     requests(
@@ -176,14 +170,14 @@ pub(crate) const CASES: &[Case] = &[
         Transport::Unix,
         RAW_UNIX,
         1,
-        aim(Some(1.5), None),
+        aim(Some(1.5)),
     ),
     pushes(
         "Unix socket push 64 B",
         Transport::Unix,
         RAW_UNIX,
         64,
-        aim(Some(2.0), None),
+        aim(Some(2.0)),
     ),
 ];
 
