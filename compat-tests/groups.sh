@@ -16,7 +16,7 @@ group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node o
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j mosquitto"
 group kafka "Apache Kafka: routes, logins, and seeded faults with three brokers" "kafka mosquitto"
-group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
+group zmq "libzmq, through C and pyzmq" "libzmq"
 group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "mosquitto influxdb tinyproxy"
 group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
@@ -25,7 +25,7 @@ group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd 
 group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge kafka"
+group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq mq-bridge kafka"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
 group_needs[arm64]="python root podman dpkg mosquitto nats-versions arm64-tools arm64-rust"
 
@@ -46,7 +46,6 @@ prerequisite rabbitmq apt 90 "rabbitmq-server" "/usr/lib/rabbitmq/bin/rabbitmq-s
 prerequisite proton apt 5 "python3-qpid-proton libqpid-proton11-dev" \
     "/usr/lib/python3/dist-packages/proton /usr/include/proton/proactor.h"
 prerequisite libzmq apt 25 "libzmq3-dev" "/usr/include/zmq.h"
-prerequisite make apt 2 "make" "make"
 prerequisite curl apt 1 "curl" "curl"
 prerequisite openssl apt 5 "openssl" "openssl"
 prerequisite chromium apt 550 "chromium" "chromium"

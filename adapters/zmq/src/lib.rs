@@ -94,7 +94,6 @@
 //! # Features
 //!
 //! - `draft`: the CLIENT, SERVER, RADIO, DISH, SCATTER, GATHER, PEER and CHANNEL socket types.
-//! - `libsodium`: use libsodium for CURVE. Building it needs `make` and a C compiler.
 //! - `bridge`: the ZeroMQ adapter of the weida gateway.
 
 #[cfg(feature = "bridge")]
