@@ -21,7 +21,7 @@ const FIRST_RESULTS = {
   max_in_flight: "configuration/route.html",
 };
 /** The longest keys, and the widest tables. */
-const WIDE_PAGES = ["configuration/listener.html", "configuration/old-keys.html", "pairs.html"];
+const WIDE_PAGES = ["configuration/listener.html", "pairs.html"];
 
 async function checkSearch(page) {
   await page.goto(`${book}/index.html`);

@@ -50,7 +50,7 @@ mqtt = {{ version = "5", client_id = "gateway-new" }}
 
 [[route]]
 name = "readings"
-from = {{ broker = "old", filter = "plant/#" }}
+from = {{ broker = "old", topic = "plant/#" }}
 to = {{ weida = "/readings", pattern = "publish" }}
 delivery = "at-most-once"
 

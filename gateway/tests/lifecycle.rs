@@ -37,7 +37,7 @@ publish = ["#"]
 subscribe = ["#"]
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

@@ -30,7 +30,7 @@ pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> BenchResul
     let counted = broker.start_counting_consumer("bench.topic").await;
     let route = r#"
 from = { weida = "/bench", pattern = "pull" }
-to = { broker = "r", exchange = "amq.topic", routing_key = "bench.topic" }
+to = { broker = "r", exchange = "amq.topic", topic = "bench.topic" }
 ack_on = "accepted""#;
     let gateway = Gateway::start(&broker.gateway_config(route)).await;
     let runtime = peers::runtime();
@@ -112,8 +112,8 @@ pub(crate) async fn direct_publish_like_gateway(
 /// confirm.
 pub(crate) async fn from_gateway_mqtt(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let route = r#"
-from = { listener = "mqtt", filter = "plant/#", qos = 1 }
-to = { broker = "r", exchange = "amq.topic", routing_key = "plant.7.temp" }
+from = { listener = "mqtt", topic = "plant/#", qos = 1 }
+to = { broker = "r", exchange = "amq.topic", topic = "plant.7.temp" }
 ack_on = "accepted""#;
     let gateway = Gateway::start(&broker.gateway_config(route)).await;
     from_mqtt(broker, gateway.mqtt, length).await

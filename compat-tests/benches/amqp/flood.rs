@@ -38,7 +38,7 @@ pub(crate) enum Library {
 pub(crate) async fn start_gateway(url: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
     let destination = format!(
         "to = {{ weida = \"{url}\", pattern = \"push\" }}\n\
-         ack_on = \"receipt\"\nin_flight = {WINDOW}"
+         ack_on = \"receipt\"\nmax_in_flight = {WINDOW}"
     );
     start_with_route(&destination, max_message_bytes).await
 }

@@ -88,7 +88,7 @@ pub(crate) async fn into_exchange(broker: &Broker, length: RunLength) -> BenchRe
     let route = format!(
         r#"
 from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
-to = {{ broker = "r", exchange = "amq.topic", routing_key = "moved" }}
+to = {{ broker = "r", exchange = "amq.topic", topic = "moved" }}
 ack_on = "accepted""#
     );
     let _gateway = Gateway::start(&broker.gateway_config(&route)).await;

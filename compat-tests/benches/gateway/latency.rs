@@ -130,7 +130,7 @@ pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> 
         sleep(half).await;
         let path = gateway.config_path();
         let text = std::fs::read_to_string(&path).unwrap();
-        let changed = text.replace("name = \"bench\"", "name = \"bench\"\nin_flight = 255");
+        let changed = text.replace("name = \"bench\"", "name = \"bench\"\nmax_in_flight = 255");
         assert_ne!(text, changed);
         std::fs::write(path, changed).unwrap();
         gateway.process.signal(Signal::Hup).unwrap();

@@ -52,7 +52,7 @@ url = "mqtt://{broker}"
 
 [[route]]
 name = "bench"
-from = {{ listener = "mqtt", filter = "cmd/#", qos = {qos} }}
+from = {{ listener = "mqtt", topic = "cmd/#", qos = {qos} }}
 to = {{ broker = "b", qos = {qos} }}
 {delivery}"#
     ))
@@ -127,7 +127,7 @@ pub(crate) async fn into_weida(length: RunLength) -> BenchResult<f64> {
         r#"
 [[route]]
 name = "bench"
-from = {{ listener = "mqtt", filter = "cmd/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "cmd/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt""#
     ))
@@ -186,7 +186,7 @@ url = "mqtt://{}"
 
 [[route]]
 name = "bench"
-from = {{ listener = "mqtt", filter = "cmd/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "cmd/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
 ack_on = "accepted"
 overflow = "spill""#,

@@ -104,7 +104,7 @@ pub(crate) async fn gateway(
         Path::KafkaToStream => &at_kafka,
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
         Path::MqttToSubject | Path::MqttToStream | Path::MqttToKafka => {
-            r#"{ broker = "mosquitto", filter = "in", qos = 1 }"#
+            r#"{ broker = "mosquitto", topic = "in", qos = 1 }"#
         }
     };
     let to = match path {
@@ -134,7 +134,7 @@ url = "{nats}"
 
 [[route]]
 name = "bench"
-in_flight = {MAX_UNACKED}
+max_in_flight = {MAX_UNACKED}
 from = {from}
 to = {to}"#
     );

@@ -53,9 +53,9 @@ fn route(name: &str, to: &str, qos: u8) -> String {
         r#"
 [[route]]
 name = "{name}"
-from = {{ listener = "load", filter = "in/{name}/#" }}
+from = {{ listener = "load", topic = "in/{name}/#" }}
 to = {{ {to} }}
-in_flight = {MAX_UNACKED}
+max_in_flight = {MAX_UNACKED}
 {delivery}
 "#
     )

@@ -63,19 +63,19 @@ pattern = "sub"
 
 [[route]]
 name = "readings"
-from = {{ broker = "mosquitto", filter = "plant/#", qos = 1 }}
+from = {{ broker = "mosquitto", topic = "plant/#", qos = 1 }}
 to = {{ weida = "/readings", pattern = "publish" }}
 delivery = "at-most-once"
 
 [[route]]
 name = "to-archive"
-from = {{ broker = "mosquitto", filter = "archive/#", qos = 1 }}
+from = {{ broker = "mosquitto", topic = "archive/#", qos = 1 }}
 to = {{ weida = "/archive", pattern = "publish" }}
 on_unroutable = "drop"
 
 [[route]]
 name = "to-devices"
-from = {{ broker = "mosquitto", filter = "cmd/#", qos = 1 }}
+from = {{ broker = "mosquitto", topic = "cmd/#", qos = 1 }}
 to = {{ listener = "devices", topic = "{{topic}}", qos = 0 }}
 delivery = "at-most-once"
 
@@ -88,7 +88,7 @@ ack_on = "receipt"
 
 [[route]]
 name = "reports"
-from = {{ listener = "devices", filter = "locked/#", qos = 1 }}
+from = {{ listener = "devices", topic = "locked/#", qos = 1 }}
 to = {{ broker = "mosquitto", topic = "{{topic}}", qos = 1 }}
 delivery = "at-least-once"
 dead_letter = {{ to = "store", max_attempts = 1 }}
@@ -100,7 +100,7 @@ to = {{ weida = "/jobs", pattern = "queue" }}
 
 [[route]]
 name = "ticks"
-from = {{ socket = "market-feed", prefix = [""] }}
+from = {{ socket = "market-feed", topic = [""] }}
 to = {{ weida = "/ticks", pattern = "publish" }}
 delivery = "at-most-once"
 

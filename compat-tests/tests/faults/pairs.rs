@@ -29,15 +29,15 @@ use crate::rabbit::Rabbit;
 /// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens
 /// a filter by replacing `LAST`.
 const SOURCES: &[(&str, &str)] = &[
-    ("listener", "listener = 'mqtt', filter = 'in/NAME/LAST'"),
+    ("listener", "listener = 'mqtt', topic = 'in/NAME/LAST'"),
     (
         "mosquitto",
-        "broker = 'mosquitto-in', filter = 'in/NAME/LAST'",
+        "broker = 'mosquitto-in', topic = 'in/NAME/LAST'",
     ),
     (
         "nats",
-        "broker = 'nats', stream = 'in', consumer = 'NAME', filter_subject = 'in.NAME.LAST', \
-         provision = 'update'",
+        "broker = 'nats', stream = 'in', consumer = 'NAME', subject = 'in.NAME.LAST', \
+         provision = 'ensure'",
     ),
     ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
     ("rabbit10", "broker = 'rabbit10', address = '/queues/NAME'"),
@@ -52,8 +52,8 @@ const SOURCES: &[(&str, &str)] = &[
     ("post", "listener = 'post', topic = 'in/NAME/LAST'"),
     ("artemis", "broker = 'artemis', queue = 'NAME'"),
     ("qpid", "broker = 'qpid', queue = 'NAME'"),
-    ("artemis5", "broker = 'artemis5', filter = 'in/NAME/LAST'"),
-    ("rabbit5", "broker = 'rabbit5', filter = 'in/NAME/LAST'"),
+    ("artemis5", "broker = 'artemis5', topic = 'in/NAME/LAST'"),
+    ("rabbit5", "broker = 'rabbit5', topic = 'in/NAME/LAST'"),
     ("kafka", "broker = 'kafka', topic = 'NAME', group = 'NAME'"),
 ];
 
@@ -64,10 +64,7 @@ const DESTINATIONS: &[(&str, &str)] = &[
         "nats",
         "broker = 'nats', subject = 'out.NAME', expect_stream = 'out'",
     ),
-    (
-        "rabbit",
-        "broker = 'rabbit', exchange = '', routing_key = 'out'",
-    ),
+    ("rabbit", "broker = 'rabbit', exchange = '', topic = 'out'"),
     ("rabbit10", "broker = 'rabbit10', address = '/queues/out10'"),
     ("hub", "weida = 'HUB/in', pattern = 'push'"),
     ("peer", "weida = 'PEER/in', pattern = 'push'"),
@@ -122,9 +119,9 @@ const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
 /// Settings that a route edit adds.
 const TUNINGS: &[&str] = &[
     "",
-    "in_flight = 7",
+    "max_in_flight = 7",
     "buffer = { messages = 5 }",
-    "rate = { per_second = 200 }",
+    "rate_limit = { per_second = 200 }",
 ];
 
 /// The editable configuration of the gateway under test.

@@ -57,7 +57,7 @@ listener = "mqtt"
 publish = ["#"]
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [admin]

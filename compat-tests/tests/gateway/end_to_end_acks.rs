@@ -47,7 +47,7 @@ async fn start_site(url: &str, rest: &str) -> Gateway {
         r#"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "#

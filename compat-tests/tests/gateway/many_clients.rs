@@ -101,9 +101,9 @@ async fn burst_is_absorbed_without_drops() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
-rate = {{ per_second = {CAPACITY}, burst = 10 }}
+rate_limit = {{ per_second = {CAPACITY}, burst = 10 }}
 "##
     ));
     let gateway = Gateway::run(&text).await;
@@ -164,7 +164,7 @@ async fn mass_connect_and_disconnect_does_not_delay_others() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 "##
     ));
@@ -316,7 +316,7 @@ async fn number_of_metric_series_does_not_grow() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 "##
     ));

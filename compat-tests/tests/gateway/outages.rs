@@ -17,9 +17,9 @@ async fn full_route_recovers_when_its_destination_returns() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
-in_flight = 10
+max_in_flight = 10
 buffer = {{ messages = 90 }}
 "##
     ));

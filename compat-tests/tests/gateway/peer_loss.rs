@@ -55,7 +55,7 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "push"
-from = {{ listener = "mqtt", filter = "up/#" }}
+from = {{ listener = "mqtt", topic = "up/#" }}
 to = {{ weida = "{to}", pattern = "push" }}
 [[route]]
 name = "subscribe"

@@ -31,7 +31,7 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 delivery = "at-least-once"
 ack_on = "receipt"

@@ -170,7 +170,7 @@ url = "mqtt://127.0.0.1:{port}"
 mqtt = {{ version = "5" }}
 [[route]]
 name = "up"
-from = {{ broker = "rumqttd", filter = "a/#" }}
+from = {{ broker = "rumqttd", topic = "a/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

@@ -80,10 +80,10 @@ pub(crate) async fn full_routes_survive_an_outage<K: StoringBroker>(broker: &K) 
             r#"
 [[route]]
 name = "{policy}"
-from = {{ listener = "mqtt", filter = "{policy}" }}
+from = {{ listener = "mqtt", topic = "{policy}" }}
 to = {to}
 overflow = "{policy}"
-in_flight = 1
+max_in_flight = 1
 buffer = {{ messages = 20 }}
 {extra}"#
         );

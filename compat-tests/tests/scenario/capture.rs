@@ -30,10 +30,10 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "#" }}
+from = {{ listener = "mqtt", topic = "#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
-labels = {add_client_headers}
+add_client_headers = {add_client_headers}
 [[acl]]
 principals = ["anonymous"]
 publish = ["#"]

@@ -87,7 +87,7 @@ url = "mqtt://{}"
 mqtt = {{ version = "5", keep_alive = "5s" }}
 [[route]]
 name = "bulk"
-from = {{ listener = "mqtt", filter = "bulk/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "bulk/#", qos = 1 }}
 to = {{ broker = "b" }}
 "##,
         relay.addr()

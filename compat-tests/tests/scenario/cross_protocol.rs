@@ -32,10 +32,10 @@ protocol = "mqtt"
 url = "mqtt://127.0.0.1:{far}"
 [[route]]
 name = "archive"
-from = {{ broker = "near", filter = "plant/+/#" }}
+from = {{ broker = "near", topic = "plant/+/#" }}
 to = {{ broker = "far", topic = "archive/{{1}}/{{rest}}", retain = true }}
 ordering = "per-key"
-key = "{{1}}"
+ordering_key = "{{1}}"
 [admin]
 bind = "127.0.0.1:{}"
 "##,
@@ -112,7 +112,7 @@ pattern = "dealer"
 auth = ["anonymous"]
 [[route]]
 name = "ask"
-from = {{ listener = "mqtt", filter = "ask/#" }}
+from = {{ listener = "mqtt", topic = "ask/#" }}
 to = {{ socket = "service" }}
 delivery = "at-most-once"
 timeout = "20s"

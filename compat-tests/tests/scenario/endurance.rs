@@ -75,7 +75,7 @@ async fn drop_oldest_counts_every_missing_message() {
         .replace("at-least-once", "at-most-once")
         .replace(
             "ack_on = \"receipt\"",
-            "overflow = \"drop-oldest\"\nin_flight = 4\n\
+            "overflow = \"drop-oldest\"\nmax_in_flight = 4\n\
              buffer = { messages = 100, bytes = \"1MiB\" }",
         );
     let gateway = Gateway::run(&text).await;

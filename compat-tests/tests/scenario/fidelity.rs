@@ -63,7 +63,7 @@ reconnect = {{ min = "10ms", max = "100ms" }}
 mqtt = {{ version = "5", retain_sync = true }}
 [[route]]
 name = "values"
-from = {{ broker = "b", filter = "r/#", qos = 1 }}
+from = {{ broker = "b", topic = "r/#", qos = 1 }}
 to = {{ listener = "mqtt" }}
 "##,
         relay.addr()
@@ -186,7 +186,7 @@ url = "mqtt://127.0.0.1:{port}"
 mqtt = {{ version = "5" }}
 [[route]]
 name = "names"
-from = {{ listener = "mqtt", filter = "n/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "n/#", qos = 1 }}
 to = {{ broker = "b" }}
 dead_letter = {{ to = "discard" }}
 "##
@@ -263,12 +263,12 @@ url = "mqtt://127.0.0.1:{port}"
 mqtt = {{ version = "5" }}
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "t/#" }}
+from = {{ listener = "mqtt", topic = "t/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "across"
-from = {{ listener = "mqtt", filter = "t/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "t/#", qos = 1 }}
 to = {{ broker = "b" }}
 [[route]]
 name = "in"

@@ -36,7 +36,7 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listener = "mqtt", filter = "#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "#", qos = 1 }}
 to = {{ weida = "weida://{fingerprint}@{}/readings", pattern = "push" }}
 [[acl]]
 principals = ["anonymous"]
@@ -279,7 +279,7 @@ protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "#" }}
+from = {{ listener = "mqtt", topic = "#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

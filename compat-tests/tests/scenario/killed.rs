@@ -66,7 +66,7 @@ reconnect = {{ min = "10ms", max = "100ms" }}
 mqtt = {{ version = "5", client_id = "gw" }}
 [[route]]
 name = "up"
-from = {{ broker = "b", filter = "plant/#", qos = 2 }}
+from = {{ broker = "b", topic = "plant/#", qos = 2 }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push" }}
 [[route]]
 name = "down"

@@ -26,7 +26,7 @@ protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listener = "plain", filter = "up/#" }}
+from = {{ listener = "plain", topic = "up/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

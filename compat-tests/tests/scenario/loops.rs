@@ -68,7 +68,7 @@ fn route_from_broker() -> String {
     r#"
 [[route]]
 name = "up"
-from = { broker = "b", filter = "a/#" }
+from = { broker = "b", topic = "a/#" }
 to = { weida = "/ring", pattern = "publish" }
 delivery = "at-most-once"
 "#
@@ -81,7 +81,7 @@ fn route_to_broker(from: &GatewaySlot) -> String {
         r##"
 [[route]]
 name = "down"
-from = {{ weida = "{}", pattern = "subscribe", filter = "#" }}
+from = {{ weida = "{}", pattern = "subscribe", topic = "#" }}
 to = {{ broker = "b" }}
 delivery = "at-most-once"
 "##,

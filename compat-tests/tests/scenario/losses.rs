@@ -63,7 +63,7 @@ bind = "127.0.0.1:0"
 require_client_identity = false
 [[route]]
 name = "out"
-from = { listener = "mqtt", filter = "#" }
+from = { listener = "mqtt", topic = "#" }
 to = { weida = "/mqtt", pattern = "publish" }
 delivery = "at-most-once"
 [[acl]]

@@ -27,7 +27,7 @@ url = "mqtt://127.0.0.1:{broker}"
 reconnect = {{ min = "10ms", max = "200ms" }}
 [[route]]
 name = "out"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ broker = "b" }}
 buffer = {{ messages = 100000, bytes = "512MiB" }}
 [limits]

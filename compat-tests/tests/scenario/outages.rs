@@ -92,7 +92,7 @@ reconnect = {{ min = "10ms", max = "200ms" }}
 mqtt = {{ version = "5", keep_alive = "5s" }}
 [[route]]
 name = "out"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
 {extra}
 "##
@@ -129,7 +129,7 @@ async fn gateway_can_start_before_its_brokers() {
         r##"
 [[route]]
 name = "up"
-from = {{ broker = "b", filter = "plant/7/#", qos = 1 }}
+from = {{ broker = "b", topic = "plant/7/#", qos = 1 }}
 to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
 "##,
         peer.fingerprint, peer.address
@@ -250,7 +250,7 @@ async fn flapping_connection_is_not_mistaken_for_a_loop() {
     let back = r#"
 [[route]]
 name = "back"
-from = { broker = "b", filter = "plant/#", qos = 1 }
+from = { broker = "b", topic = "plant/#", qos = 1 }
 to = { listener = "mqtt", topic = "back/{topic}" }
 "#;
     let text = to_broker_config(&relay.addr().to_string(), back);

@@ -99,13 +99,13 @@ to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push", topic = "
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ broker = "rabbit", exchange = "", routing_key = "down" }}
+to = {{ broker = "rabbit", exchange = "", topic = "down" }}
 ack_on = "accepted"
 {route_keys}
 [[route]]
 name = "up"
 from = {{ listener = "amqp", address = "/up" }}
-to = {{ broker = "rabbit", exchange = "", routing_key = "up" }}
+to = {{ broker = "rabbit", exchange = "", topic = "up" }}
 ack_on = "accepted"
 {route_keys}
 [[acl]]
@@ -256,7 +256,7 @@ async fn poison_message_goes_to_the_dead_letter_exchange(harness: &Harness, clie
 [[route]]
 name = "jobs"
 from = { broker = "rabbit", queue = "jobs" }
-to = { broker = "rabbit", exchange = "", routing_key = "good" }
+to = { broker = "rabbit", exchange = "", topic = "good" }
 max_message_bytes = "100B"
 dead_letter = { to = "discard" }
 "##,
@@ -279,7 +279,7 @@ dead_letter = { to = "discard" }
 [[route]]
 name = "plain"
 from = { broker = "rabbit", queue = "plain" }
-to = { broker = "rabbit", exchange = "", routing_key = "good" }
+to = { broker = "rabbit", exchange = "", topic = "good" }
 max_message_bytes = "100B"
 "##,
     )

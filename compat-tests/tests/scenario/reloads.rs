@@ -72,7 +72,7 @@ bind = "127.0.0.1:{admin}"
         (
             "an unknown broker",
             format!(
-                "{good}[[route]]\nname = \"up\"\nfrom = {{ broker = \"unknown\", filter = \"#\" }}\nto = {{ listener = \"mqtt\" }}\n"
+                "{good}[[route]]\nname = \"up\"\nfrom = {{ broker = \"unknown\", topic = \"#\" }}\nto = {{ listener = \"mqtt\" }}\n"
             ),
             lines + 3,
         ),
@@ -161,15 +161,15 @@ listener = "mqtt"
 publish = ["#"]
 [[route]]
 name = "steady"
-from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{steady}", pattern = "push" }}
 [[route]]
 name = "failing"
-from = {{ listener = "mqtt", filter = "lost/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "lost/#", qos = 1 }}
 to = {{ weida = "{failing}", pattern = "push", topic = "plant.7.count" }}
 [[route]]
 name = "changing"
-from = {{ listener = "mqtt", filter = "{changing}", qos = 1 }}
+from = {{ listener = "mqtt", topic = "{changing}", qos = 1 }}
 to = {{ weida = "/changing", pattern = "publish" }}
 delivery = "at-most-once"
 [admin]
@@ -331,7 +331,7 @@ url = "mqtt://{free}"
 mqtt = {{ keep_alive = "{keep_alive}s" }}
 [[route]]
 name = "up"
-from = {{ broker = "b", filter = "plant/#", qos = 1 }}
+from = {{ broker = "b", topic = "plant/#", qos = 1 }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push" }}
 {extra}
 [admin]
@@ -347,7 +347,7 @@ bind = "127.0.0.1:{admin}"
     gateway.wait_for_metric(granted, 1.0).await;
     let mut publisher = publisher(free.port(), Duration::from_secs(60)).await;
     let another = "[[route]]\nname = \"more\"\n\
-                   from = { broker = \"b\", filter = \"office/#\", qos = 1 }\n\
+                   from = { broker = \"b\", topic = \"office/#\", qos = 1 }\n\
                    to = { weida = \"/office\", pattern = \"publish\" }\n\
                    delivery = \"at-most-once\"";
     for (round, (keep_alive, extra)) in [(30, another), (20, another), (20, "")]
@@ -399,7 +399,7 @@ protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 {extra}
@@ -427,7 +427,7 @@ protocol = "mqtt"
 url = "mqtt://{free}"
 [[route]]
 name = "out"
-from = {{ listener = "mqtt", filter = "out/#", qos = 1 }}
+from = {{ listener = "mqtt", topic = "out/#", qos = 1 }}
 to = {{ broker = "b" }}
 [[listener]]
 name = "jobs"

@@ -71,7 +71,7 @@ async fn mqtt_client_sends_a_request_to_a_weida_peer() {
     let gateway = gateway(&format!(
         r##"
 name = "ask"
-from = {{ listener = "mqtt", filter = "ask/#" }}
+from = {{ listener = "mqtt", topic = "ask/#" }}
 to = {{ weida = "{url}", pattern = "request" }}
 delivery = "at-most-once"
 ack_on = "reply"
@@ -175,7 +175,7 @@ async fn mosquitto_client_sends_a_request_to_a_weida_peer() {
         &format!(
             r##"
 name = "ask"
-from = {{ broker = "b", filter = "ask/#" }}
+from = {{ broker = "b", topic = "ask/#" }}
 to = {{ weida = "{url}", pattern = "request" }}
 delivery = "at-most-once"
 timeout = "20s"
@@ -237,7 +237,7 @@ async fn remote_publisher_reaches_mqtt_clients() {
     let gateway = gateway(&format!(
         r##"
 name = "prices"
-from = {{ weida = "{url}", pattern = "subscribe", filter = "price.#" }}
+from = {{ weida = "{url}", pattern = "subscribe", topic = "price.#" }}
 to = {{ listener = "mqtt", topic = "market/{{topic}}" }}
 delivery = "at-most-once"
 "##

@@ -20,7 +20,7 @@ const MESSAGES: usize = 1000;
 /// Returns a spilling configuration with one message in flight, so that the arrival order is the
 /// send order.
 fn spill_config(url: &str) -> String {
-    let spill = "ack_on = \"receipt\"\noverflow = \"spill\"\nin_flight = 1\n";
+    let spill = "ack_on = \"receipt\"\noverflow = \"spill\"\nmax_in_flight = 1\n";
     let store = "[store]\nmin_free_disk = \"0B\"\n[admin]";
     configuration(url)
         .replace("ack_on = \"receipt\"\n", spill)
@@ -139,7 +139,7 @@ impl RejectingPeer {
 async fn poison_message_blocks_nothing_and_is_replayed() {
     let peer = RejectingPeer::start().await;
     let dead_letter_keys =
-        "ack_on = \"accepted\"\nin_flight = 1\ndead_letter = { max_attempts = 3 }\n";
+        "ack_on = \"accepted\"\nmax_in_flight = 1\ndead_letter = { max_attempts = 3 }\n";
     let text = configuration(&peer.url)
         .replace("ack_on = \"receipt\"\n", dead_letter_keys)
         .replace("attempt_timeout = \"2s\"", "attempt_timeout = \"500ms\"");
@@ -196,7 +196,7 @@ async fn a_poison_message_goes_to_a_broker_with_its_reason() {
     let port = free_port();
     let _mosquitto = mosquitto(&folder, port).await;
     let peer = RejectingPeer::start().await;
-    let dead_letter_keys = "ack_on = \"accepted\"\nin_flight = 1\n\
+    let dead_letter_keys = "ack_on = \"accepted\"\nmax_in_flight = 1\n\
         dead_letter = { to = { broker = \"b\", topic = \"dead/{topic}\" }, max_attempts = 3 }\n";
     let broker = format!(
         "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://127.0.0.1:{port}\"\n\

@@ -379,7 +379,7 @@ async fn body_is_buffered_if_the_gateway_must_retry() {
 /// that slot, other messages are buffered and delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_senders_cannot_use_all_slots_of_a_route() {
-    let harness = Harness::start("in_flight = 2").await;
+    let harness = Harness::start("max_in_flight = 2").await;
     let mut first = harness.proton("send", &["go:4"]).await;
     let slow = harness.next_transfer().await;
     let flows = r#"weida_gateway_route_state{route="up",state="flowing"}"#;

@@ -23,7 +23,7 @@ listener = "weida"
 subscribe = ["/up"]
 [[route]]
 name = "up"
-from = { listener = "mqtt", filter = "t/#" }
+from = { listener = "mqtt", topic = "t/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [telemetry.otlp]

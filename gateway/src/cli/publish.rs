@@ -50,7 +50,7 @@ pub(super) struct MessageArgs {
     #[arg(long, value_name = "TYPE")]
     pub(super) content_type: Option<String>,
     /// Message header. Can be repeated.
-    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_header)]
     pub(super) header: Vec<[String; 2]>,
     /// Name of the publishing user, for routes that use `{user}` or `principal`.
     #[arg(long, value_name = "NAME")]

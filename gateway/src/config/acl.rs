@@ -5,7 +5,7 @@ mod overlap;
 use weida_bridge::access::acl::{AclRule, fill_variables};
 use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
-use weida_bridge::config::{Diagnostics, Section, legacy};
+use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::report;
 use weida_login::CredentialConfig;
 
@@ -49,7 +49,6 @@ pub(super) fn read(
     let errors = out.error_count();
     let mut rules: Vec<AclRule> = Vec::new();
     for section in root.sections("acl") {
-        let section = legacy::upgrade(&section, "acl", None, out);
         check_reference(&section, "listener", &known, out);
         let before = out.error_count();
         let Some(rule) = section.parse::<AclRule>(out) else {

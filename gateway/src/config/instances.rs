@@ -10,7 +10,7 @@ use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::setup::UrlScheme;
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RoleKind};
 use weida_bridge::config::{
-    AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Reader, Section, legacy, nearest,
+    AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Reader, Section, hints, nearest,
     schema,
 };
 use weida_bridge::report;
@@ -66,7 +66,7 @@ pub(super) fn read(
                 check_without_adapter(&section, role, adapters, out);
                 continue;
             };
-            let section = legacy::upgrade(&section, table, Some(adapter.protocol), out);
+            let section = section.with_protocol(adapter.protocol);
             let mut reader = section.reader();
             let is_required = read_common_keys(&mut reader, role, out);
             let label = name.clone().unwrap_or_else(|| table.into());
@@ -132,7 +132,7 @@ fn report_missing_address(
     };
     let mut split_address_keys = vec!["host", "port"];
     split_address_keys.retain(|key| section.has(key));
-    let is_url_alias = |other: &str| legacy::URL_GUESSES.split(' ').any(|guess| guess == other);
+    let is_url_alias = |other: &str| hints::URL_GUESSES.split(' ').any(|guess| guess == other);
     let is_address = |other: &str| is_url_alias(other) || nearest(other, [key]).is_some();
     if split_address_keys.is_empty()
         && (role == RoleKind::Listener || section.keys().any(is_address))
@@ -371,12 +371,9 @@ fn check_without_adapter(
     let schemas: Vec<_> = schemas.collect();
     let options = schemas.iter().flat_map(schema::properties);
     let options = options.map(|(key, _)| key.as_str());
-    let rows = legacy::rows().iter();
-    let old = rows.filter(|row| row.table == table && !row.protocols.is_empty());
-    let ignored: Vec<&str> = options
-        .chain(old.flat_map(|row| row.key.split(' ')))
-        .collect();
-    let mut reader = legacy::upgrade(&section.without(&ignored), table, None, out).reader();
+    let mut ignored: Vec<&str> = hints::protocol_specific_keys(table);
+    ignored.extend(options);
+    let mut reader = section.without(&ignored).reader();
     read_common_keys(&mut reader, role, out);
     let errors = out.error_count();
     if role == RoleKind::Listener {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use smart_default::SmartDefault;
 use weida_bridge::adapter::{AnyInstance, AnySpec, RouteEnd};
 use weida_bridge::config::{
-    Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, legacy, parse_size,
+    Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, parse_size,
 };
 use weida_bridge::report;
 
@@ -51,7 +51,7 @@ pub(super) fn read(
     machine_memory: Option<u64>,
     out: &mut Diagnostics,
 ) -> (Limits, Option<MemoryLimits>) {
-    let section = legacy::upgrade(&root.section("limits"), "limits", None, out);
+    let section = root.section("limits");
     let (mut reader, errors) = (section.reader(), out.error_count());
     let mut limits: Limits = reader.read(out).unwrap_or_default();
     let memory: MemoryTable = reader.read(out).unwrap_or_default();

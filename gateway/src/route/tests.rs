@@ -271,12 +271,8 @@ async fn dead_letter_of_a_removed_filter_is_replayed_through_matching_routes() {
     let mut dead_letter_route = TestRoute::with_filter(&persistence, "keeper", "other.#", "");
     let mut reader = TestRoute::with_filter(&persistence, "reader", "plant.#", "");
     let mut archive = TestRoute::with_filter(&persistence, "archive", "#", "");
-    let filtering = TestRoute::with_filter(
-        &persistence,
-        "picky",
-        "#",
-        "where = [{ max_payload = '1B' }]",
-    );
+    let filtering =
+        TestRoute::with_filter(&persistence, "picky", "#", "when = 'size(payload) <= 1'");
     let orphan = Envelope::new(
         Topic::new(&WEIDA, "plant.1"),
         vec![7, 0].into(),
@@ -307,7 +303,7 @@ async fn dead_letter_of_a_removed_filter_is_replayed_through_matching_routes() {
 
 #[tokio::test(start_paused = true)]
 async fn filter_applies_to_a_message_that_its_adapter_rejects() {
-    let keys = "where = [{ max_payload = '1B' }]";
+    let keys = "when = 'size(payload) <= 1'";
     let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", keys);
     for payload in [vec![1], vec![2, 2]] {
         let envelope = Envelope::new(Topic::default(), payload.into(), Instant::now());

@@ -453,12 +453,12 @@ bind = "127.0.0.1:1883"
 auth = ["anonymous"]
 [[route]]
 name = "up"
-from = { listener = "mqtt", filter = "up/#" }
+from = { listener = "mqtt", topic = "up/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]
 name = "also-up"
-from = { listener = "mqtt", filter = "also/#" }
+from = { listener = "mqtt", topic = "also/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]

@@ -104,7 +104,7 @@ fn reply_addresses_exclude_what_routes_write_at_the_same_broker() {
     for (broker, from, to, refused, accepted) in [
         (
             "url = 'mqtt://b'",
-            "filter = 'ask'",
+            "topic = 'ask'",
             "topic = 'cmd/{topic}'",
             "cmd/7",
             "back/1",

@@ -63,7 +63,7 @@ fn assignment_in_the_help_fixes_the_error() {
         (MQTT_URL, "mqtt.client_id = 7"),
         (ROUTE, "max_message_bytes = 1048576"),
         (ROUTE, "max_message_bytes = \"8M\""),
-        (ROUTE, "in_flight = 0"),
+        (ROUTE, "max_in_flight = 0"),
         (ROUTE, "max_in_flight = \"10\""),
         (ROUTE, "buffer = 1000"),
         (ROUTE, "rate_limit = 100"),

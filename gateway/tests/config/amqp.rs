@@ -11,25 +11,24 @@ use weida_gateway::config::Config;
 
 use super::{assert_valid, codes, diagnostics, load_with};
 
-/// A configuration with every kind of AMQP source and destination, written with the legacy key
-/// names.
+/// A configuration with every kind of AMQP source and destination.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
 name = "gw-7"
 [identity]
 trust = ["sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
 
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
-amqp = { anonymous_relay = true, disclose = true }
+amqp = { anonymous_relay = true, reveal_auth_errors = true }
 
 [[broker]]
 name = "rabbit"
@@ -67,49 +66,49 @@ to = { weida = "weida://hub:7443/orders", pattern = "push" }
 
 [[route]]
 name = "own-queue"
-from = { broker = "rabbit", queue = "eu", declare = { type = "quorum", dead_letter_exchange = "dlx", arguments = { x-max-length = 1000 } }, bind = { exchange = "events", key = "eu.*.#" } }
+from = { broker = "rabbit", queue = "eu", declare = { type = "quorum", dead_letter_exchange = "dlx", arguments = { x-max-length = 1000 } }, exchange = "events", topic = "eu.*.#" }
 to = { weida = "/events", pattern = "publish" }
 delivery = "at-most-once"
 
 [[route]]
 name = "shipments-out"
 from = { weida = "/shipments", pattern = "pull" }
-to = { broker = "rabbit", exchange = "shipments", routing_key = "out.{topic}", sink_durability = "stored" }
+to = { broker = "rabbit", exchange = "shipments", topic = "out.{topic}", sink_durability = "stored" }
 ack_on = "stored"
 
 [[route]]
 name = "price"
 from = { weida = "/price", pattern = "reply" }
-to = { broker = "rabbit", exchange = "", routing_key = "price", reply = "exclusive" }
+to = { broker = "rabbit", exchange = "", topic = "price", reply = "exclusive" }
 delivery = "at-most-once"
 timeout = "5s"
 
 [[route]]
 name = "amqp-in"
-from = { listen = "amqp", address = "/uploads", credit = 10, body = "text" }
+from = { listener = "amqp", address = "/uploads", credit = 10, body = "text" }
 to = { weida = "weida://hub:7443/uploads", pattern = "push" }
 
 [[route]]
 name = "amqp-out"
 from = { weida = "/downloads", pattern = "pull" }
-to = { listen = "amqp", address = "/downloads" }
+to = { listener = "amqp", address = "/downloads" }
 ack_on = "accepted"
 
 [[route]]
 name = "across"
-from = { listen = "amqp", address = "archive" }
-to = { broker = "rabbit", exchange = "", routing_key = "archive", topology = "declare" }
+from = { listener = "amqp", address = "archive" }
+to = { broker = "rabbit", exchange = "", topic = "archive", topology = "declare" }
 ack_on = "stored"
 
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["/up*", "archive"]
 subscribe = ["*"]
 
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/shipments", "/price", "/downloads", "/receipts", "/bus-price"]
 subscribe = ["*"]
 "##;
@@ -192,7 +191,7 @@ fn invalid_settings_have_the_expected_code() {
         ("ack_on = \"accepted\"", "ack_on = \"stored\"", "E037"),
         ("queue = \"orders\", ", "", "E009"),
         ("queue = \"orders\"", "queue = \"orders\", qos = 1", "E003"),
-        ("routing_key = \"out.{topic}\"", "queue = \"out\"", "E031"),
+        ("topic = \"out.{topic}\"", "queue = \"out\"", "E031"),
         ("address = \"/downloads\"", "address = \"/d*\"", "E035"),
         (
             "reply = \"exclusive\"",
@@ -200,7 +199,7 @@ fn invalid_settings_have_the_expected_code() {
             "E008",
         ),
         ("type = \"quorum\"", "type = \"fanout\"", "E008"),
-        ("key = \"eu.*.#\"", "key = 7", "E005"),
+        ("topic = \"eu.*.#\"", "topic = 7", "E005"),
         ("x-max-length = 1000", "x-max-length = 0.5", "E005"),
         (
             "amqp = { heartbeat = \"5s\", set_user_id = true }",
@@ -265,7 +264,7 @@ fn invalid_settings_have_the_expected_code() {
 fn amqp_listener_accepts_messages_up_to_a_gibibyte() {
     for (protocol, is_rejected) in [("amqp10", false), ("mqtt", true)] {
         let text = format!(
-            "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\n\
+            "[[listener]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\n\
              auth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
         );
         let found = codes(load_with(&text, &[]));
@@ -319,18 +318,13 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
 /// run time.
 #[test]
 fn loops_through_a_broker_are_rejected() {
-    let bound = "queue = 'q', bind = { exchange = 'x', key = ['a.#', 'b'] }";
+    let bound = "queue = 'q', exchange = 'x', topic = ['a.#', 'b']";
     for (broker, from, to, is_loop) in [
+        ("rabbit", "queue = 'q'", "exchange = '', topic = 'q'", true),
         (
             "rabbit",
             "queue = 'q'",
-            "exchange = '', routing_key = 'q'",
-            true,
-        ),
-        (
-            "rabbit",
-            "queue = 'q'",
-            "exchange = '', routing_key = 'other'",
+            "exchange = '', topic = 'other'",
             false,
         ),
         ("rabbit", "queue = 'q'", "queue = 'q'", true),
@@ -345,7 +339,7 @@ fn loops_through_a_broker_are_rejected() {
         (
             "rabbit",
             bound,
-            "exchange = 'x', routing_key = 'c.{topic}'",
+            "exchange = 'x', topic = 'c.{topic}'",
             false,
         ),
         ("rabbit", bound, "exchange = 'y'", false),
@@ -367,7 +361,7 @@ fn loops_through_a_broker_are_rejected() {
         [[route]]
         name = 'back'
         from = { broker = 'bus', address = 'n' }
-        to = { broker = 'rabbit', exchange = '', routing_key = 'q' }";
+        to = { broker = 'rabbit', exchange = '', topic = 'q' }";
     assert_eq!(codes_with(two_way), ["E039"]);
 }
 
@@ -403,7 +397,7 @@ fn errors_name_the_offending_key() {
             "allow_plaintext_password",
         ),
         (
-            "amqp = { anonymous_relay = true, disclose = true }",
+            "amqp = { anonymous_relay = true, reveal_auth_errors = true }",
             "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\n\
              engine = 'memory'",
             "durable_terminus",

@@ -9,7 +9,7 @@ use super::{codes, load_with};
 const ENDS: &str = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "clients"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
@@ -24,8 +24,8 @@ name = "old"
 protocol = "mqtt"
 url = "mqtt://localhost:1884"
 mqtt = { version = "3.1.1" }
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 "##;
@@ -46,9 +46,9 @@ fn config_with_route(route: &str) -> String {
 
 fn end_table(name: &str, is_source: bool) -> String {
     match (name, is_source) {
-        ("clients", true) => "{ listen = \"clients\", filter = \"a/#\" }".to_owned(),
-        ("clients", false) => "{ listen = \"clients\", topic = \"b/{topic}\" }".to_owned(),
-        ("mosquitto", true) => "{ broker = \"mosquitto\", filter = \"a/#\" }".to_owned(),
+        ("clients", true) => "{ listener = \"clients\", topic = \"a/#\" }".to_owned(),
+        ("clients", false) => "{ listener = \"clients\", topic = \"b/{topic}\" }".to_owned(),
+        ("mosquitto", true) => "{ broker = \"mosquitto\", topic = \"a/#\" }".to_owned(),
         ("mosquitto", false) => "{ broker = \"mosquitto\", topic = \"b/{topic}\" }".to_owned(),
         _ => format!("{{ socket = \"{name}\" }}"),
     }
@@ -208,11 +208,11 @@ fn route_from_a_sub_socket_drops_instead_of_blocking() {
 fn two_way_mqtt_bridge_is_not_a_cycle() {
     let two_way_codes = |broker: &str, names: &str| {
         let route = format!(
-            r##"from = {{ broker = "{broker}", filter = "x/#" }}
-to = {{ listen = "clients" }}
+            r##"from = {{ broker = "{broker}", topic = "x/#" }}
+to = {{ listener = "clients" }}
 [[route]]
 name = "back"
-from = {{ listen = "clients", filter = "{names}/#" }}
+from = {{ listener = "clients", topic = "{names}/#" }}
 to = {{ broker = "{broker}" }}"##
         );
         codes(load_with(&config_with_route(&route), &[]))
@@ -225,7 +225,7 @@ to = {{ broker = "{broker}" }}"##
 #[test]
 fn one_typo_is_one_error() {
     let text = super::BASE.replacen("bind = ", "bnd = ", 1);
-    let (text, _acl_of_that_listener) = text.rsplit_once("[[grant]]").unwrap();
+    let (text, _acl_of_that_listener) = text.rsplit_once("[[acl]]").unwrap();
     let report = load_with(text, &[]).expect_err("the listener has no address");
     assert_eq!(report.error_count(), 1, "{}", report.to_text(false));
     assert_eq!(report.entries()[0].help, "did you mean `bind`?");
@@ -237,7 +237,7 @@ fn bridge_between_two_brokers_needs_no_listener() {
         format!("[[broker]]\nname = \"{name}\"\nprotocol = \"mqtt\"\nurl = \"mqtt://localhost\"\n")
     };
     let gateway = "[gateway]\ndata_dir = \"data\"\n";
-    let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\n\
+    let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", topic = \"a/#\" }\n\
         to = { broker = \"far\", topic = \"b/{rest}\" }\n";
     let text = format!("{gateway}{}{}{route}", broker("near"), broker("far"));
     let config = load_with(&text, &[]).expect("the configuration is valid").0;

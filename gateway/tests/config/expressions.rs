@@ -124,7 +124,7 @@ fn value_cannot_add_segments_or_wildcards_at_any_destination() {
     for to in [
         "broker = 'b', topic = 'x/{json.id}'",
         "broker = 'nats', subject = 'x.{json.id}'",
-        "broker = 'rabbit', exchange = 'e', routing_key = 'x.{json.id}'",
+        "broker = 'rabbit', exchange = 'e', topic = 'x.{json.id}'",
         "broker = 'bus', address = 'q', topic = 'x.{json.id}'",
         "broker = 'socket', topic = 'x.{json.id}'",
         &peer,

@@ -9,20 +9,20 @@ const BASE: &str = r##"
 data_dir = "data"
 [identity]
 trust = ["sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd"]
-[[listen]]
+[[listener]]
 name = "a"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
 tenant = "plant"
-[[listen]]
+[[listener]]
 name = "b"
 protocol = "mqtt"
 bind = "127.0.0.1:1884"
 auth = ["anonymous"]
 tenant = "office"
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 "##;
@@ -32,7 +32,7 @@ fn config_with_push_route(rest: &str) -> String {
         r##"{BASE}
 [[route]]
 name = "r"
-from = {{ listen = "a", filter = "plant/+/#" }}
+from = {{ listener = "a", topic = "plant/+/#" }}
 to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{rest}}" }}
 {rest}
 "##
@@ -42,7 +42,7 @@ to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{r
 #[test]
 fn ordering_key_uses_the_source_topic() {
     let (config, _) = load_with(
-        &config_with_push_route("ordering = \"per-key\"\nkey = \"{1}\""),
+        &config_with_push_route("ordering = \"per-key\"\nordering_key = \"{1}\""),
         &[],
     )
     .unwrap();
@@ -51,9 +51,9 @@ fn ordering_key_uses_the_source_topic() {
     assert_eq!(route.route.topic.as_str(), "plant.{rest}");
     assert_eq!(route.route.filters, ["plant/+/#"]);
     for (rest, code) in [
-        ("ordering = \"total\"\nkey = \"{1}\"", "E031"),
-        ("ordering = \"per-key\"\nkey = \"{2}\"", "E036"),
-        ("ordering = \"per-key\"\nkey = \"{user}\"", "E036"),
+        ("ordering = \"total\"\nordering_key = \"{1}\"", "E031"),
+        ("ordering = \"per-key\"\nordering_key = \"{2}\"", "E036"),
+        ("ordering = \"per-key\"\nordering_key = \"{user}\"", "E036"),
     ] {
         assert_eq!(
             codes(load_with(&config_with_push_route(rest), &[])),
@@ -75,8 +75,8 @@ fn route_between_tenants_needs_cross_tenant() {
         ["E049"]
     );
     let cross_tenant_codes = |rest: &str| {
-        let route = "[[route]]\nname = \"r\"\nfrom = { listen = \"a\", filter = \"x/#\" }\n\
-            to = { listen = \"b\" }\n";
+        let route = "[[route]]\nname = \"r\"\nfrom = { listener = \"a\", topic = \"x/#\" }\n\
+            to = { listener = \"b\" }\n";
         codes(load_with(&format!("{BASE}{route}{rest}"), &[]))
     };
     assert_eq!(cross_tenant_codes(""), ["E049"]);
@@ -87,7 +87,7 @@ fn route_between_tenants_needs_cross_tenant() {
 fn dead_letters_stay_with_their_tenant() {
     let with_dead_letter_listener = |listen: &str| {
         config_with_push_route(&format!(
-            "dead_letter = {{ to = {{ listen = \"{listen}\", topic = \"dead/{{topic}}\" }} }}"
+            "dead_letter = {{ to = {{ listener = \"{listen}\", topic = \"dead/{{topic}}\" }} }}"
         ))
     };
     let (config, _) = load_with(&with_dead_letter_listener("a"), &[]).unwrap();
@@ -132,14 +132,14 @@ fn listener_sessions_fit_the_limit_of_their_tenant() {
 
 #[test]
 fn topic_mapping_needs_exactly_one_mqtt_end() {
-    let names = "names = \"nats-server\"";
+    let names = "topic_mapping = \"nats-server\"";
     assert_eq!(
         codes(load_with(&config_with_push_route(names), &[])),
         [""; 0]
     );
     let both = format!(
-        "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listen = \"a\", filter = \"x/#\" }}\n\
-         to = {{ listen = \"b\" }}\ncross_tenant = true\n{names}\n"
+        "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listener = \"a\", topic = \"x/#\" }}\n\
+         to = {{ listener = \"b\" }}\ncross_tenant = true\n{names}\n"
     );
     assert_eq!(codes(load_with(&both, &[])), ["E031"]);
 }

@@ -13,7 +13,7 @@ fn with_route(ends: &str, guarantees: &str) -> String {
     format!("{head}{ends}\n{guarantees}\n{acl}")
 }
 
-const PUSH: &str = r#"from = { listen = "mqtt-tls", filter = "plant/#" }
+const PUSH: &str = r#"from = { listener = "mqtt-tls", topic = "plant/#" }
 to = { weida = "weida://sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub/in", pattern = "push" }"#;
 
 /// Both `from` and `to` must name their listener, broker or address. Only the weida `pattern` can
@@ -28,8 +28,8 @@ fn route_requires_both_ends() {
         "name = \"in\"\n",
         from,
         to,
-        "listen = \"mqtt-tls\", ",
-        ", filter = \"plant/#\"",
+        "listener = \"mqtt-tls\", ",
+        ", topic = \"plant/#\"",
         address,
     ] {
         let incomplete = whole.replacen(missing, "", 1);
@@ -55,7 +55,7 @@ fn unsupported_ack_levels_are_rejected() {
         format!("{from}\nto = {{ {to} }}")
     };
     let remote = &PUSH[PUSH.find("weida = ").unwrap()..PUSH.find(", pattern").unwrap()];
-    let to_mqtt = |from: &str| format!("from = {{ {from} }}\nto = {{ listen = \"mqtt-tls\" }}");
+    let to_mqtt = |from: &str| format!("from = {{ {from} }}\nto = {{ listener = \"mqtt-tls\" }}");
     let at_most_once = "at-most-once";
     let at_least_once = "at-least-once";
     let rows: [(&str, String, &str, &[&str]); 9] = [

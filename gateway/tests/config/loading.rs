@@ -46,7 +46,7 @@ fn smallest_file_gets_every_default() {
 }
 
 #[test]
-fn values_of_a_file_with_old_names_take_effect() {
+fn values_of_a_file_take_effect() {
     let config = load_valid_file("every-key.toml");
     assert_eq!(
         (&*config.gateway.name, config.gateway.worker_threads.get()),
@@ -169,10 +169,10 @@ fn mqtt_limits_cannot_be_switched_off() {
 #[test]
 fn environment_overrides_keys_under_old_and_new_names() {
     let (config, _) = load_with(
-        &BASE.replace("name = \"in\"", "name = \"in\"\nin_flight = 3"),
+        &BASE.replace("name = \"in\"", "name = \"in\"\nmax_in_flight = 3"),
         &[
             ("WEIDA_GATEWAY__LIMITS__MAX_FILTERS_PER_SESSION", "7"),
-            ("WEIDA_GATEWAY__LISTEN__MQTT_TLS__BIND", "127.0.0.1:11883"),
+            ("WEIDA_GATEWAY__LISTENER__MQTT_TLS__BIND", "127.0.0.1:11883"),
             (
                 "WEIDA_GATEWAY__LISTENER__MQTT_TLS__MQTT__ROUTES_ONLY",
                 "true",
@@ -234,7 +234,7 @@ fn ambiguous_name_in_an_override_is_an_error() {
     assert!(load_with(&text, &[]).is_ok());
     let found = codes(load_with(
         &text,
-        &[("WEIDA_GATEWAY__LISTEN__MQTT_TLS__BIND", "127.0.0.1:1")],
+        &[("WEIDA_GATEWAY__LISTENER__MQTT_TLS__BIND", "127.0.0.1:1")],
     ));
     assert!(found.contains(&"E014"), "{found:?}");
 }
@@ -244,21 +244,18 @@ fn conf_d_adds_in_order_and_never_overrides() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("conf.d")).unwrap();
     let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
-    let rule = |table: &str, topic: &str| {
+    let rule = |topic: &str| {
         format!(
-            "[[{table}]]\nwho = ['peer:sha256:{}']\npublish = ['/{topic}']\n",
+            "[[acl]]\nprincipals = ['peer:sha256:{}']\npublish = ['/{topic}']\n",
             topic.repeat(64)
         )
     };
     let input = input(folder.path().join("gateway.toml"));
     write("gateway.toml", BASE);
-    write(
-        "conf.d/20.toml",
-        &(rule("acl", "b") + &rule("grant", "c") + &rule("acl", "d")),
-    );
+    write("conf.d/20.toml", &(rule("b") + &rule("c") + &rule("d")));
     write(
         "conf.d/10.toml",
-        &(rule("acl", "a") + "[limits]\nmax_sessions = 9\n"),
+        &(rule("a") + "[limits]\nmax_sessions = 9\n"),
     );
     write("conf.d/notes.txt", "not TOML");
     let (config, _) = load(&input).unwrap();

@@ -23,31 +23,31 @@ mod reference_pages;
 mod rules;
 mod sockets;
 
-/// A small configuration, written with the legacy key names.
+/// A small configuration.
 const BASE: &str = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
-[[listen]]
+[[listener]]
 name = "mqtt-tls"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
 [[route]]
 name = "in"
-from = { listen = "mqtt-tls", filter = "plant/#" }
+from = { listener = "mqtt-tls", topic = "plant/#" }
 to = { weida = "/mqtt", pattern = "publish" }
 delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt-tls"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt-tls"
 publish = ["#"]
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 subscribe = ["/mqtt"]
 "##;
 

@@ -67,16 +67,15 @@ fn nats_keys_of_version_0_2_load() {
     let creds = folder.path().join("gw.creds");
     std::fs::write(&creds, "a token and a seed\n").unwrap();
     std::fs::set_permissions(&creds, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let from = "broker = 'n', stream = 'JOBS', consumer = 'weida', filter_subject = 'jobs.new', \
-                ack_mode = 'double', ack_wait = '30s', max_deliver = 20, provision = 'update'";
+    let from = "broker = 'n', stream = 'JOBS', consumer = 'weida', subject = 'jobs.new', \
+                ack_wait = '30s', max_deliver = 20, provision = 'ensure'";
     let text = format!(
-        "{BASE}protocol = 'nats'\ncreds_file = 'gw.creds'\n\
-         nats = {{ jetstream = true, echo = false }}\n{}",
+        "{BASE}protocol = 'nats'\ncreds_file = 'gw.creds'\n{}",
         route("jobs", from, PUSH, "")
     );
     let loaded = load_text(&input(folder.path().join("gateway.toml")), text);
     let (config, warnings) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
-    assert_eq!(codes(Err(warnings)), ["W020"; 3]);
+    assert_eq!(codes(Err(warnings)), [""; 0]);
     let jobs = &config.routes[0];
     assert_eq!(jobs.route.delivery, DeliveryClass::AtLeastOnce);
     assert_eq!(jobs.route.filters, ["jobs.new"]);
@@ -236,7 +235,7 @@ fn invalid_nats_consumer_settings_are_rejected() {
             "max_deliver = 5, backoff = ['1s', '2s', '3s', '4s', '5s']",
             "E056",
         ),
-        ("filter_subject = 'a b'", "E035"),
+        ("subject = 'a b'", "E035"),
         ("queue = 'gw'", "E045"),
         ("backoff = ['10']", "E006"),
         ("stream_subjects = ['a']", "E056"),

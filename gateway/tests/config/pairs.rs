@@ -9,23 +9,23 @@ pub(super) const ENDS: &str = r##"
 data_dir = "data"
 [identity]
 trust = ["sha256:abababababababababababababababababababababababababababababababab"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "clients"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "clients"
+[[acl]]
+principals = ["anonymous"]
+listener = "clients"
 publish = ["#"]
 subscribe = ["#"]
 [[listener]]
@@ -66,14 +66,14 @@ name = "push"
 protocol = "zmq"
 url = "tcp://localhost:6001"
 pattern = "push"
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["/in"]
 subscribe = ["/out"]
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/in"]
 [[route]]
 name = "r"
@@ -83,10 +83,10 @@ name = "r"
 const SOURCES: [(&str, &str); 9] = [
     (
         "MQTT",
-        r#"{ broker = "mosquitto", filter = "a/#", qos = 1 }"#,
+        r#"{ broker = "mosquitto", topic = "a/#", qos = 1 }"#,
     ),
     ("AMQP 0-9-1", r#"{ broker = "rabbit", queue = "a" }"#),
-    ("AMQP 1.0", r#"{ listen = "amqp", address = "/in" }"#),
+    ("AMQP 1.0", r#"{ listener = "amqp", address = "/in" }"#),
     (
         "NATS stream",
         r#"{ broker = "nats", stream = "A", consumer = "c" }"#,
@@ -109,7 +109,7 @@ const DESTINATIONS: [(&str, &str); 9] = [
         r#"{ broker = "mosquitto", topic = "b/{topic}" }"#,
     ),
     ("To AMQP", r#"{ broker = "rabbit", exchange = "b" }"#),
-    ("To AMQP", r#"{ listen = "amqp", address = "/out" }"#),
+    ("To AMQP", r#"{ listener = "amqp", address = "/out" }"#),
     (
         "To a NATS stream",
         r#"{ broker = "nats", subject = "b.{topic}", expect_stream = "B" }"#,

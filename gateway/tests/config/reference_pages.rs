@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use weida_bridge::config::legacy::{self, Change};
 use weida_bridge::config::schema;
 use weida_gateway::config::{KeyReference, TableReference, reference};
 use weida_gateway::registry::adapters;
@@ -91,26 +90,6 @@ fn table_page(tables: &[TableReference], path: &str) -> String {
     page
 }
 
-fn old_keys_page() -> String {
-    let mut lines = vec!["\n| Table | Old | Now |\n| --- | --- | --- |\n".to_owned()];
-    for row in legacy::rows() {
-        let key = row.key;
-        let (old, now) = match &row.change {
-            Change::Renamed(new) => (format!("`{key}`"), format!("`{new}`")),
-            Change::Value(old, new) => (format!("`{key}`: `{old}`"), format!("`{new}`")),
-            Change::Obsolete(reason) => (format!("`{key}`"), format!("Obsolete: {reason}.")),
-            Change::Mistake(_) => continue,
-        };
-        let table = match (row.table, row.protocols.join(", ").as_str()) {
-            ("", _) => "top level".to_owned(),
-            (table, "") => format!("`{table}`"),
-            (table, protocols) => format!("`{table}` ({protocols})"),
-        };
-        lines.push(format!("| {table} | {old} | {now} |\n"));
-    }
-    lines.concat()
-}
-
 /// Returns the tables, with the keys inside a route's `from` and `to` in tables of their own.
 fn tables() -> Vec<TableReference> {
     let mut tables = reference(&adapters());
@@ -139,7 +118,7 @@ fn reference_pages_are_up_to_date() {
     let paths = BTreeSet::from_iter(tables.iter().map(|table| table.path));
     let pages = paths.into_iter();
     let pages = pages.map(|path| (path.replace('.', "-"), table_page(&tables, path)));
-    for (name, generated) in pages.chain([("old-keys".to_owned(), old_keys_page())]) {
+    for (name, generated) in pages {
         let name = format!("docs/configuration/{name}.md");
         let text = std::fs::read_to_string(repository_path(&name)).unwrap_or_default();
         let Some((head, written)) = text.split_once(MARKER) else {

@@ -115,9 +115,9 @@ impl Gateway {
     }
 }
 
-const A_TO_B: [&str; 4] = ["ab", "broker = 'a', filter = '#'", "broker = 'b'", ""];
-const B_TO_A: [&str; 4] = ["ba", "broker = 'b', filter = '#'", "broker = 'a'", ""];
-const B_TO_C: [&str; 4] = ["bc", "broker = 'b', filter = '#'", "broker = 'c'", ""];
+const A_TO_B: [&str; 4] = ["ab", "broker = 'a', topic = '#'", "broker = 'b'", ""];
+const B_TO_A: [&str; 4] = ["ba", "broker = 'b', topic = '#'", "broker = 'a'", ""];
+const B_TO_C: [&str; 4] = ["bc", "broker = 'b', topic = '#'", "broker = 'c'", ""];
 
 const fn with_keys(mut route: [&'static str; 4], keys: &'static str) -> [&'static str; 4] {
     route[3] = keys;
@@ -161,8 +161,8 @@ fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
 #[test]
 fn bridge_with_prefixes_filters_its_echo() {
     let (local, site) = (
-        "broker = 'a', filter = 'local/#'",
-        "broker = 'b', filter = 'site/#'",
+        "broker = 'a', topic = 'local/#'",
+        "broker = 'b', topic = 'site/#'",
     );
     let gateway = Gateway::new(&[
         ["out", local, "broker = 'b', topic = 'site/{rest}'", ""],
@@ -186,7 +186,7 @@ fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
 #[test]
 fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
     let gateway = Gateway::new(&[
-        ["ab", "broker = 'a', filter = 'raw/#'", "broker = 'b'", ""],
+        ["ab", "broker = 'a', topic = 'raw/#'", "broker = 'b'", ""],
         ["ba", B_TO_A[1], "broker = 'a', topic = 'done/{topic}'", ""],
     ]);
     assert!(!gateway.is_filtered("ba", "raw/1", &gateway.publish("ab", "raw/1")));
@@ -194,7 +194,7 @@ fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
 
 #[test]
 fn echo_through_another_gateway_is_filtered() {
-    let c_to_a = ["ca", "broker = 'c', filter = '#'", "broker = 'a'", ""];
+    let c_to_a = ["ca", "broker = 'c', topic = '#'", "broker = 'a'", ""];
     let (site, hub) = (
         Gateway::new(&[A_TO_B, c_to_a]),
         Gateway::with_id(2, &[B_TO_C]),
@@ -246,7 +246,7 @@ fn mesh_of_bridges_ignores_the_order_of_filters() {
             "",
         ],
         B_TO_C,
-        ["cb", "broker = 'c', filter = '#'", "broker = 'b'", ""],
+        ["cb", "broker = 'c', topic = '#'", "broker = 'b'", ""],
     ]);
     assert!(gateway.is_filtered("bc", "y/1", &gateway.publish("ab", "y/1")));
 }
@@ -348,7 +348,7 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
         "broker = 'rabbit', queue = 'q'",
         "broker = 'rabbit2', queue = 'q'",
     );
-    let to_results = "broker = 'rabbit', exchange = '', routing_key = 'results'";
+    let to_results = "broker = 'rabbit', exchange = '', topic = 'results'";
     let gateway = Gateway::new(&[
         ["out", near, "broker = 'rabbit2', exchange = 'events'", ""],
         ["back", far, "broker = 'rabbit', exchange = 'events'", ""],
@@ -425,8 +425,8 @@ fn route_does_not_read_its_own_dead_letters() {
 
 #[test]
 fn rejected_message_keeps_its_original() {
-    let keys = "key = '{meta.id}'\nmax_message_bytes = '1B'
-        set = { content_type = 'new', drop_meta = ['id'], meta = { site = '7' } }";
+    let keys = "ordering_key = '{meta.id}'\nmax_message_bytes = '1B'
+        headers = { content_type = 'new', remove = ['id'], set = { site = '7' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     let mut envelope = gateway.receive("ab", "x", &Via::new());
     envelope.headers.push("id", "42").unwrap();
@@ -441,7 +441,7 @@ fn rejected_message_keeps_its_original() {
 
 #[test]
 fn where_filters_before_the_size_limit_rejects() {
-    let keys = "where = [{ max_payload = '8B' }]\nmax_message_bytes = '4B'";
+    let keys = "when = 'size(payload) <= 8'\nmax_message_bytes = '4B'";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     let outcomes = [4, 5, 9].map(|size| {
         let mut envelope = gateway.receive("ab", "x", &Via::new());
@@ -469,10 +469,10 @@ fn expired_message_is_not_queued() {
 #[test]
 fn ordering_key_is_read_from_the_source_topic() {
     let (from, to) = (
-        "broker = 'a', filter = 'plant/+/#'",
+        "broker = 'a', topic = 'plant/+/#'",
         "broker = 'b', topic = 'all'",
     );
-    let gateway = Gateway::new(&[["ab", from, to, "key = '{1}'"]]);
+    let gateway = Gateway::new(&[["ab", from, to, "ordering_key = '{1}'"]]);
     let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
     gateway.apply("ab", &mut envelope).unwrap();
     assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));

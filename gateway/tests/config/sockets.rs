@@ -10,32 +10,32 @@ use super::{codes, load_with};
 
 const KEY: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 
-/// Every socket pattern, written with the legacy key names.
+/// Every socket pattern.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
 [identity]
 trust = ["sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "0.0.0.0:7443"
 
-[[listen]]
+[[listener]]
 name = "zmq-quotes"
 protocol = "zmq"
 bind = "tcp://0.0.0.0:5556"
 pattern = "xpub"
 curve = { secret_key_file = "curve.key", allowed_keys_file = "curve.allowed" }
 
-[[listen]]
+[[listener]]
 name = "zmq-jobs"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:5555"
 pattern = "pull"
 auth = ["anonymous"]
 
-[[listen]]
+[[listener]]
 name = "zmq-rpc"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:5557"
@@ -64,7 +64,7 @@ pattern = "dealer"
 
 [[route]]
 name = "ticks-in"
-from = { socket = "zmq-feed", prefix = ["ticks."], frames = "topic-payload" }
+from = { socket = "zmq-feed", topic = ["ticks."], frames = "topic-payload" }
 to = { weida = "/market/ticks", pattern = "publish" }
 delivery = "at-most-once"
 
@@ -102,24 +102,24 @@ to = { socket = "zmq-service" }
 delivery = "at-most-once"
 timeout = "30s"
 
-[[grant]]
-who = ["curve-key:*"]
-listen = "zmq-quotes"
+[[acl]]
+principals = ["curve-key:*"]
+listener = "zmq-quotes"
 subscribe = ["eu."]
 
-[[grant]]
-who = ["anonymous"]
-listen = "zmq-jobs"
+[[acl]]
+principals = ["anonymous"]
+listener = "zmq-jobs"
 publish = [""]
 
-[[grant]]
-who = ["anonymous"]
-listen = "zmq-rpc"
+[[acl]]
+principals = ["anonymous"]
+listener = "zmq-rpc"
 publish = [""]
 
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/tasks", "/zmq-service"]
 subscribe = ["/market/ticks"]
 "##;
@@ -193,11 +193,11 @@ fn each_socket_pattern_pairs_with_one_weida_pattern() {
 data_dir = "data"
 [identity]
 trust = ["sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
-[[listen]]
+[[listener]]
 name = "s"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:5555"
@@ -208,14 +208,14 @@ name = "r"
 from = {from}
 to = {to}
 delivery = "at-most-once"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["*"]
 subscribe = ["*"]
-[[grant]]
-who = ["anonymous"]
-listen = "s"
+[[acl]]
+principals = ["anonymous"]
+listener = "s"
 publish = [""]
 subscribe = [""]
 "#

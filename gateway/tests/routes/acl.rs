@@ -11,7 +11,7 @@ fn routes(acl: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

@@ -10,15 +10,15 @@ const TABLES: &str = r##"
 name = "asked"
 protocol = "weida"
 bind = "127.0.0.1:0"
-companion = "/may-i"
+acl_query_path = "/may-i"
 [[route]]
 name = "events"
-from = { listener = "mqtt", filter = "events/#" }
+from = { listener = "mqtt", topic = "events/#" }
 to = { weida = "/events", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]
 name = "secrets"
-from = { listener = "mqtt", filter = "secrets/#" }
+from = { listener = "mqtt", topic = "secrets/#" }
 to = { weida = "/secrets", pattern = "publish" }
 delivery = "at-most-once"
 [[acl]]

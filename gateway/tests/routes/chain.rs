@@ -40,7 +40,7 @@ pub(crate) fn site_route(hub: &TestGateway, name: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "{name}"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "##
@@ -251,7 +251,7 @@ async fn reload_of_the_hub_keeps_order_and_causes_no_duplicates() {
     let small = |hops| {
         hub_route(
             "r",
-            &format!("buffer = {{ messages = 8 }}\nin_flight = 8\nmax_hops = {hops}"),
+            &format!("buffer = {{ messages = 8 }}\nmax_in_flight = 8\nmax_hops = {hops}"),
         ) + ANY_PEER
     };
     let mut hub = TestGateway::start(&small(3)).await;
@@ -307,7 +307,7 @@ async fn stalled_route_does_not_stall_its_neighbour() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resend_of_a_rejected_message_does_not_wait_for_another_ordering_key() {
     let capacity_two = r#"buffer = { messages = 1 }
-in_flight = 1
+max_in_flight = 1
 delivery = "at-most-once"
 overflow = "reject""#;
     let hub = TestGateway::start(&(hub_route("r", capacity_two) + ANY_PEER)).await;

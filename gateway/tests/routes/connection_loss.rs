@@ -17,7 +17,7 @@ fn push_route(url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
 {rest}
@@ -85,8 +85,11 @@ async fn connection_losses_lose_no_acknowledged_message() {
     let peer = Peer::new();
     let (seen, _reader) = count_arrivals(&peer);
     let binding = Arc::new(peer.bind(0).await);
-    let gateway =
-        TestGateway::start(&push_route(&peer.url(&binding, "/sink"), "in_flight = 64")).await;
+    let gateway = TestGateway::start(&push_route(
+        &peer.url(&binding, "/sink"),
+        "max_in_flight = 64",
+    ))
+    .await;
     gateway.wait_connected("up").await;
     let mut disconnector = JoinSet::new();
     let (peer_binding, key) = (Arc::clone(&binding), gateway.key);

@@ -24,7 +24,7 @@ fn archive_route(rest: &str) -> String {
         r##"{BROKERS}
 [[route]]
 name = "archive"
-from = {{ broker = "near", filter = "plant/+/#", qos = 1 }}
+from = {{ broker = "near", topic = "plant/+/#", qos = 1 }}
 to = {{ broker = "far", topic = "copy/{{1}}/{{rest}}" }}
 {rest}
 "##
@@ -102,7 +102,7 @@ async fn removed_route_can_be_added_again() {
         r##"
 [[route]]
 name = "up"
-from = {{ broker = "near", filter = "up/#", qos = 1 }}
+from = {{ broker = "near", topic = "up/#", qos = 1 }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]

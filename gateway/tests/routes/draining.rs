@@ -13,7 +13,7 @@ fn route(pattern: &str, url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "{pattern}" }}
 {rest}
 "##

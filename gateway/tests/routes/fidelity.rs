@@ -62,7 +62,7 @@ async fn publisher_and_subscriber() -> (TestGateway, TestGateway) {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/feed", pattern = "publish" }}
 delivery = "at-most-once"
 {ANY_PEER}"##
@@ -72,7 +72,7 @@ delivery = "at-most-once"
         r#"
 [[route]]
 name = "down"
-from = {{ weida = "{}", pattern = "subscribe", filter = "plant.*.#" }}
+from = {{ weida = "{}", pattern = "subscribe", topic = "plant.*.#" }}
 to = {{ listener = "mqtt" }}
 delivery = "at-most-once"
 "#,
@@ -167,7 +167,7 @@ async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{}", pattern = "push" }}
 "##,
         peer.url(&binding, "/in")

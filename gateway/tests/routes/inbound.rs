@@ -280,7 +280,7 @@ async fn unfinished_transfers_do_not_block_other_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_route_applies_backpressure_to_pushers() {
-    let rest = "in_flight = 2\nbuffer = { messages = 2, bytes = \"1MiB\" }";
+    let rest = "max_in_flight = 2\nbuffer = { messages = 2, bytes = \"1MiB\" }";
     let gateway = TestGateway::start(&pull_route(rest)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
@@ -435,7 +435,7 @@ async fn routes_with_one_address_share_a_subscriber() {
             r#"
 [[route]]
 name = "{name}"
-from = {{ weida = "{url}", pattern = "subscribe", filter = "{filter}" }}
+from = {{ weida = "{url}", pattern = "subscribe", topic = "{filter}" }}
 to = {{ listener = "mqtt", topic = "{name}/{{topic}}" }}
 delivery = "at-most-once"
 "#

@@ -13,7 +13,7 @@ fn publish_route() -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 {ANY_PEER}
@@ -26,7 +26,7 @@ fn remote_route(pattern: &str, url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "{pattern}" }}
 {rest}
 "##
@@ -205,7 +205,7 @@ to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
             r##"
 [[route]]
 name = "down"
-from = {{ weida = "{}", pattern = "subscribe", filter = "#" }}
+from = {{ weida = "{}", pattern = "subscribe", topic = "#" }}
 to = {{ listener = "mqtt" }}
 "##,
             gateway.url("/feed")

@@ -21,7 +21,7 @@ fn push_route(url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listener = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "##

@@ -16,7 +16,7 @@ fn route(name: &str, url: &str, filter: &str) -> String {
         r#"
 [[route]]
 name = "{name}"
-from = {{ weida = "{url}", pattern = "subscribe", filter = "{filter}" }}
+from = {{ weida = "{url}", pattern = "subscribe", topic = "{filter}" }}
 to = {{ listener = "mqtt", topic = "{name}/{{topic}}" }}
 delivery = "at-most-once"
 "#
@@ -94,7 +94,7 @@ async fn full_route_does_not_block_other_routes() {
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/md");
     let full = route("full", &url, "t.#")
-        + "overflow = \"block\"\nin_flight = 1\nbuffer = { messages = 1 }\n";
+        + "overflow = \"block\"\nmax_in_flight = 1\nbuffer = { messages = 1 }\n";
     let (before, after) = (route("before", &url, "#"), route("after", &url, "t.*"));
     let gateway = TestGateway::start(&(before + &full + &after)).await;
     let sink = |name: &str| gateway.sink(name);

@@ -33,7 +33,7 @@ fn configure_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) 
         "{gateway}{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listener = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', topic = 't' }}
         to = {{ broker = 'b', qos = 1 }}
         [[broker]]
         name = 'b'
@@ -174,7 +174,7 @@ fn circuit_breaker_stays_open_across_a_reload_unless_its_settings_change() {
     ack_publish(&mut broker, "t", QUOTA_EXCEEDED);
     wait_until(|| gateway.get("routes/out")["breaker"] == "open");
 
-    gateway.reload_with("name = 'out'", "name = 'out'\nin_flight = 7");
+    gateway.reload_with("name = 'out'", "name = 'out'\nmax_in_flight = 7");
     let broker = accept_replacement(broker, &socket);
     assert_eq!(gateway.get("routes/out")["breaker"], "open");
 
@@ -230,7 +230,7 @@ async fn zeromq_broker_reconnects_on_request() {
         "{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listener = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', topic = 't' }}
         to = {{ socket = 'b' }}
         delivery = 'at-most-once'
         [[broker]]
@@ -275,7 +275,7 @@ fn full_store_raises_an_alarm_for_the_spilling_route() {
         "{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listener = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', topic = 't' }}
         to = {{ broker = 'b', qos = 1 }}
         overflow = 'spill'
         [[broker]]
@@ -396,7 +396,7 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
         url = 'nats://{nats}'
         [[route]]
         name = 'in'
-        from = {{ socket = 'feed', prefix = ['topic'] }}
+        from = {{ socket = 'feed', topic = ['topic'] }}
         to = {{ broker = 'nats', subject = 'in' }}
         [[route]]
         name = 'out'

@@ -103,7 +103,7 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
         (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
     ] {
         let gateway = Gateway::run(&format!(
-            "{listener}\nauth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\nlisten = 'in'\n\
+            "{listener}\nauth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\n\
              publish = ['{allowed}']"
         ));
         let mut stream = gateway.dial();

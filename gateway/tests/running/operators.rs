@@ -168,7 +168,7 @@ fn route_buffers_count_toward_memory_without_listeners() {
         format!(
             "[[route]]
             name = 'r{number}'
-            from = {{ broker = 'b', filter = 'in/{number}' }}
+            from = {{ broker = 'b', topic = 'in/{number}' }}
             to = {{ broker = 'b', topic = 'out' }}
             buffer = {{ bytes = '64GiB' }}\n"
         )

@@ -29,7 +29,7 @@ fn with_backlog() -> (Gateway, MqttStream, MqttStream) {
         url = 'mqtt://{address}'
         [[route]]
         name = 'a'
-        from = {{ listener = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', topic = 't' }}
         {TO_BROKER}
         buffer = {{ messages = 1 }}
         max_in_flight = 1"
@@ -45,7 +45,7 @@ fn with_backlog() -> (Gateway, MqttStream, MqttStream) {
 #[test]
 fn backlog_does_not_capture_the_route_that_takes_its_name() {
     let (gateway, mut client, mut subscriber) = with_backlog();
-    let from = "from = { listener = 'mqtt', filter = 't' }";
+    let from = "from = { listener = 'mqtt', topic = 't' }";
     let routes = format!("name = 'a'\n{from}\n{TO_CLIENTS}\n[[route]]\nname = 'b'");
     gateway.reload_with("name = 'a'", &routes);
     publish(&mut client, 5);
@@ -66,7 +66,7 @@ fn backlog_keeps_its_order_when_the_destination_is_edited() {
 fn route_that_takes_a_name_gets_the_retained_messages() {
     let (down, socket) = (free_address(), TcpListener::bind(free_address()).unwrap());
     let route = |name: &str, broker: &str| {
-        let from = "from = { listener = 'mqtt', filter = 't' }";
+        let from = "from = { listener = 'mqtt', topic = 't' }";
         format!("[[route]]\nname = '{name}'\n{from}\nto = {{ broker = '{broker}', qos = 1 }}\n")
     };
     let broker = |name: &str, address| {
@@ -220,7 +220,7 @@ async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
         {link}
         [[route]]
         name = 'back'
-        from = {{ listener = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', topic = 't' }}
         to = {{ socket = 'link' }}
         {}",
         route("b", "mqtt")

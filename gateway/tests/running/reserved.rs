@@ -13,11 +13,11 @@ fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
         "{MQTT}
         [[route]]
         name = 'up'
-        from = {{ listener = 'mqtt', filter = 'up/#' }}
+        from = {{ listener = 'mqtt', topic = 'up/#' }}
         to = {{ broker = 'b', topic = '{{rest}}' }}
         [[route]]
         name = 'cloud'
-        from = {{ listener = 'mqtt', filter = 'cloud/#' }}
+        from = {{ listener = 'mqtt', topic = 'cloud/#' }}
         to = {{ broker = 'b', topic = '$aws/{{rest}}' }}
         [[broker]]
         name = 'b'

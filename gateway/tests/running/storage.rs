@@ -84,7 +84,7 @@ fn stored_messages_follow_their_route_when_its_name_is_reused() {
     for restarts in [false, true] {
         let (mut gateway, socket) = with_stored_messages();
         let old = "name = 'out'";
-        let new = "name = 'out'\nfrom = { listener = 'mqtt', filter = 'other' }\n\
+        let new = "name = 'out'\nfrom = { listener = 'mqtt', topic = 'other' }\n\
                    to = { broker = 'b', topic = 'wrong' }\n[[route]]\nname = 'new'";
         if restarts {
             gateway.stop();

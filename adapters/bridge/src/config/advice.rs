@@ -22,7 +22,7 @@ fn static_code(code: &str) -> &'static str {
     known.map_or("E008", String::as_str)
 }
 
-/// Reports an invalid value. `schema` describes its key, and `guess` is a help text from `legacy`.
+/// Reports an invalid value. `schema` describes its key, and `guess` is a help text from `hints`.
 pub(super) fn report_value(
     problem: &Problem,
     invalid: &InvalidNode,

@@ -401,9 +401,6 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
         result.map_err(|mut error| {
             let locate = || InvalidNode::new(value.node, value.path, false);
             let invalid_node = error.invalid_node.get_or_insert_with(locate);
-            if invalid_node.keys.is_empty() {
-                invalid_node.location.written.clone_from(&entry.written);
-            }
             invalid_node.keys.insert(0, entry.key.clone());
             error
         })

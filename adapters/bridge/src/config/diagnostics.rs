@@ -14,7 +14,7 @@ use std::ops::Range;
 use serde::Serialize;
 
 use super::mask::{mask_line, mask_urls};
-use super::tree::{Origin, SourceFile, split};
+use super::tree::{Origin, SourceFile};
 
 /// The number of diagnostics that are stored. The rest are only counted.
 const MAX_STORED: usize = 1000;
@@ -28,8 +28,6 @@ const MAX_PRINTED: usize = 100;
 pub struct Location {
     pub(super) origin: Origin,
     pub(super) path: String,
-    /// The key's old name, if the file uses that.
-    pub(super) written: Option<String>,
     /// Whether an excerpt must end after the key.
     pub(super) secret: bool,
     /// Whether the source line must not be quoted at all.
@@ -81,16 +79,6 @@ impl Location {
             *span = start + range.start..start + range.end;
         }
         self
-    }
-
-    /// Replaces the name of the key with the name that the file uses.
-    fn as_written(&self, text: &str) -> String {
-        let Some(written) = &self.written else {
-            return text.to_owned();
-        };
-        let key = split(&self.path).1;
-        text.replace(&format!("`{key}`"), &format!("`{written}`"))
-            .replace(&format!("`{key} = "), &format!("`{written} = "))
     }
 }
 
@@ -179,7 +167,7 @@ impl Excerpt {
 
 impl Diagnostic {
     fn new(code: &'static str, severity: Severity, at: &Location, texts: [String; 2]) -> Self {
-        let [message, help] = texts.map(|text| at.as_written(&text));
+        let [message, help] = texts;
         let (file, line, excerpt) = match &at.origin {
             Origin::Span(file, span) => {
                 let excerpt = Excerpt::new(file, span, at.secret);

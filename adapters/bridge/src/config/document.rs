@@ -6,7 +6,7 @@ use std::sync::Arc;
 use toml::de::DeTable;
 
 use super::tree::{Entry, Node, Origin, SourceFile, Table, Value, join};
-use super::{Diagnostics, Location, Section, legacy};
+use super::{Diagnostics, Location, Section};
 use crate::report;
 
 /// A configuration that is being assembled.
@@ -50,12 +50,8 @@ impl Document {
             let help = syntax_help(&file, span.start, error.message());
             out.error("E002", at(span), error.message(), help);
         }
-        let section = Section {
-            table: Arc::new(Table::from_toml(table.get_ref(), &file)),
-            ..Section::default()
-        };
-        let section = legacy::upgrade(&section, "", None, out);
-        merge(Arc::make_mut(&mut self.root.table), &section.table, "", out);
+        let table = Table::from_toml(table.get_ref(), &file);
+        merge(Arc::make_mut(&mut self.root.table), &table, "", out);
     }
 
     /// Sets a key from the environment variable `variable`.
@@ -70,10 +66,7 @@ impl Document {
         out: &mut Diagnostics,
     ) {
         let origin = Origin::Env(variable.into());
-        let mut keys: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
-        if let Some(first) = keys.first_mut() {
-            *first = legacy::top_level_name(first).to_owned();
-        }
+        let keys: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
         let table = Arc::make_mut(&mut self.root.table);
         if let Err((message, help)) = set(table, &keys, value, &origin) {
             let location = Location::new(&origin, keys.join("."));

@@ -26,7 +26,7 @@
 //! ```
 //!
 //! Do not use serde's `flatten`, `tag`, `untagged` or `alias`: they hide positions or field names.
-//! Use a [`Reader`] for structs that share a table, and [`legacy`] for old names.
+//! Use a [`Reader`] for structs that share a table.
 
 mod advice;
 pub mod backoff;
@@ -34,7 +34,7 @@ mod de;
 mod diagnostics;
 mod document;
 pub mod files;
-pub mod legacy;
+pub mod hints;
 mod mask;
 mod reader;
 pub mod schema;

@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 use super::de::{Error, InvalidNode, NodeDeserializer, Problem, Progress, id};
 use super::schema::{self, KnownKey};
 use super::tree::{Entry, Node, Table, Value, join};
-use super::{Config, Diagnostics, Location, Section, advice, legacy, nearest};
+use super::{Config, Diagnostics, Location, Section, advice, hints, nearest};
 
 /// The number of invalid values in one table after which parsing gives up.
 const MAX_RETRIES: usize = 200;
@@ -106,7 +106,7 @@ impl Reader {
         });
         let (Problem::Missing(first), Value::Table(table)) = (problem, &invalid_node.value) else {
             let Section { kind, protocol, .. } = &self.section;
-            let guess = legacy::help_for(kind, &invalid_node.keys.join("."), *protocol);
+            let guess = hints::help_for(kind, &invalid_node.keys.join("."), *protocol);
             return advice::report_value(problem, invalid_node, schema, guess, out);
         };
         // Serde names only the first missing key. The schema has the others.
@@ -165,7 +165,6 @@ impl Reader {
                 let secret = intended.as_deref() == Some("password_env");
                 misspelled.extend(intended.map(|key| join(&self.section.path, &join(path, &key))));
                 let location = Location {
-                    written: entry.written.clone(),
                     secret,
                     ..Location::new(&entry.origin, join(&self.section.path, &key_path))
                 };
@@ -185,7 +184,7 @@ impl Reader {
         fields: &[&str],
     ) -> (String, Option<String>) {
         let kind = join(&self.section.kind, path);
-        if let Some(help) = legacy::help_for(&kind, &entry.key, self.section.protocol) {
+        if let Some(help) = hints::help_for(&kind, &entry.key, self.section.protocol) {
             return (help.to_owned(), help.split('`').nth(1).map(str::to_owned));
         }
         let known = self.known_keys.get_or_init(|| self.list_known_keys());

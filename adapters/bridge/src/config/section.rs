@@ -64,8 +64,7 @@ pub struct Section {
     pub(super) path: Arc<str>,
     /// The path without the names of array items: `route.from`.
     pub(super) kind: Arc<str>,
-    /// The protocol that [`upgrade`](super::legacy::upgrade) was given. Help texts suggest only
-    /// keys of this protocol.
+    /// Help texts suggest only keys of this protocol.
     pub(super) protocol: Option<&'static str>,
     pub(super) context: Arc<Context>,
 }
@@ -151,10 +150,7 @@ impl Section {
     fn locate(&self, path: &str, pick: impl Fn(&Entry) -> &Origin) -> Location {
         let full_path = join(&self.path, path);
         match (self.entry(path), path.rsplit_once('.')) {
-            (Some(entry), _) => Location {
-                written: entry.written.clone(),
-                ..Location::new(pick(entry), full_path)
-            },
+            (Some(entry), _) => Location::new(pick(entry), full_path),
             (None, Some((parent, _))) => Location::new(&self.key(parent).origin, full_path),
             (None, None) => Location::new(&self.origin, full_path),
         }
@@ -221,6 +217,15 @@ impl Section {
     pub fn with_context(&self, context: Context) -> Self {
         Self {
             context: Arc::new(context),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy whose errors suggest only keys of `protocol`.
+    #[must_use]
+    pub fn with_protocol(&self, protocol: &'static str) -> Self {
+        Self {
+            protocol: Some(protocol),
             ..self.clone()
         }
     }

@@ -151,22 +151,6 @@ fn schema_lists_keys_in_declaration_order() {
 }
 
 #[test]
-fn old_and_new_name_together_are_an_error() {
-    let mut out = Diagnostics::default();
-    let route = legacy::upgrade(
-        &section("set.meta.a = 'b'\nkey = 'a'\nordering_key = 'b'"),
-        "route",
-        None,
-        &mut out,
-    );
-    assert_eq!(
-        (route.text("headers.set.a"), route.has("set")),
-        (Some("b"), false)
-    );
-    assert_eq!(out.entries()[0].code, "E010");
-}
-
-#[test]
 fn diagnostics_beyond_the_limit_are_only_counted() {
     let mut out = Diagnostics::default();
     for number in 0..20_000 {

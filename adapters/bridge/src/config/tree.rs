@@ -99,8 +99,6 @@ pub(super) struct Table {
 #[derive(Clone)]
 pub(super) struct Entry {
     pub(super) key: String,
-    /// The key's old name, if the file uses that.
-    pub(super) written: Option<String>,
     pub(super) origin: Origin,
     pub(super) node: Node,
 }
@@ -218,7 +216,6 @@ impl Entry {
         let origin = origin.clone();
         Self {
             key: key.to_owned(),
-            written: None,
             origin: origin.clone(),
             node: Node { value, origin },
         }
@@ -229,7 +226,6 @@ impl Table {
     pub(super) fn from_toml(table: &DeTable<'_>, file: &Arc<SourceFile>) -> Self {
         let entries = table.iter().map(|(key, value)| Entry {
             key: key.get_ref().to_string(),
-            written: None,
             origin: Origin::Span(Arc::clone(file), key.span()),
             node: Node::from_toml(value, file),
         });
@@ -283,16 +279,6 @@ impl Table {
             Value::Table(table) => Some(Arc::make_mut(table)),
             _ => None,
         }
-    }
-
-    /// Returns the table at a dotted path, creating it if needed. Fails if a value is in the way.
-    pub(super) fn make_table(&mut self, path: &str, origin: &Origin) -> Option<&mut Self> {
-        if path.is_empty() {
-            return Some(self);
-        }
-        let (key, rest) = path.split_once('.').unwrap_or((path, ""));
-        self.get_or_insert(key, origin);
-        self.table_mut(key)?.make_table(rest, origin)
     }
 
     /// Removes the entry at a dotted path, and the tables that this leaves empty.

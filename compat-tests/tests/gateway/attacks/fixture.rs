@@ -165,7 +165,7 @@ impl Fixture {
         let (end, entry) = listener.route_end(self.direction);
         let (from, to, key) = match self.direction {
             Direction::Publish => (end, "listener = 'probe', topic = 'data'", "publish"),
-            Direction::Subscribe => ("listener = 'probe', filter = 'data'", end, "subscribe"),
+            Direction::Subscribe => ("listener = 'probe', topic = 'data'", end, "subscribe"),
         };
         let mut text = format!(
             "[gateway]\ndata_dir = 'data'\n\

@@ -94,14 +94,14 @@ impl Listener {
     /// Returns the keys of the route's end at this listener, and the ACL entry that allows its use.
     pub(super) const fn route_end(self, direction: Direction) -> (&'static str, &'static str) {
         match (self, direction) {
-            (Self::Mqtt, Direction::Publish) => ("listener = 'tested', filter = 'data'", "data"),
+            (Self::Mqtt, Direction::Publish) => ("listener = 'tested', topic = 'data'", "data"),
             (Self::Mqtt, Direction::Subscribe) => ("listener = 'tested', topic = 'data'", "data"),
             (Self::Amqp, _) => ("listener = 'tested', address = 'data'", "data"),
             (Self::Zmq, _) => ("listener = 'tested'", ""),
             (Self::Weida, _) => ("weida = '/data'", "/data"),
             (Self::Http, _) => ("listener = 'tested'", "data"),
             // The route is only there to be resumed.
-            (Self::Admin, _) => ("listener = 'probe', filter = 'unused'", ""),
+            (Self::Admin, _) => ("listener = 'probe', topic = 'unused'", ""),
         }
     }
 }

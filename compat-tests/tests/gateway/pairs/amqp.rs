@@ -17,7 +17,7 @@ fn listener(name: &str, permission: &str) -> (String, SocketAddr) {
     let tables = format!(
         "[[listener]]\nname = '{name}'\nprotocol = 'amqp10'\nbind = '{address}'\n\
          auth = ['anonymous']\n\
-         [[acl]]\nprincipals = ['anonymous']\nlisten = '{name}'\n{permission} = ['jobs']"
+         [[acl]]\nprincipals = ['anonymous']\nlistener = '{name}'\n{permission} = ['jobs']"
     );
     (tables, address)
 }

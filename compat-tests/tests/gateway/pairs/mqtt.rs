@@ -18,7 +18,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let (tables, client, mut events) = start_broker("source").await;
     RouteEndFixture::new(
         tables,
-        "{ broker = 'source', filter = 'plant/#' }",
+        "{ broker = 'source', topic = 'plant/#' }",
         async move {
             let publish = async {
                 while let Some(payload) = outgoing.recv().await {

@@ -18,7 +18,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let tables = format!(
         "[identity]\nkey_file = '{}'\n\
          [[listener]]\nname = 'source'\nprotocol = 'weida'\nbind = '{address}'\n\
-         [[acl]]\nprincipals = ['peer:*']\nlisten = 'source'\npublish = ['/in']",
+         [[acl]]\nprincipals = ['peer:*']\nlistener = 'source'\npublish = ['/in']",
         key_file.path().display()
     );
     RouteEndFixture::new(tables, "{ weida = '/in', pattern = 'pull' }", async move {

@@ -10,7 +10,7 @@ fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
     let tables = format!(
         "[[listener]]\nname = '{name}'\nprotocol = 'zmq'\nbind = '{endpoint}'\n\
          pattern = '{pattern}'\nauth = ['anonymous']\n\
-         [[acl]]\nprincipals = ['anonymous']\nlisten = '{name}'\n{permission} = ['']"
+         [[acl]]\nprincipals = ['anonymous']\nlistener = '{name}'\n{permission} = ['']"
     );
     (tables, endpoint)
 }

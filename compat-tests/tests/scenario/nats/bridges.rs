@@ -168,7 +168,7 @@ async fn routes_chain_through_a_stream() {
         broker("cloud", &cloud.url()),
         route(
             "in",
-            "broker = 'site', filter = 'plant/#'",
+            "broker = 'site', topic = 'plant/#'",
             "broker = 'n', expect_stream = 'BUFFER'",
         ),
         route("up", stream, "broker = 'cloud'"),
@@ -186,7 +186,7 @@ async fn routes_chain_through_a_subject() {
         broker("site", &site.url()),
         broker("n", &server.url()),
         broker("cloud", &cloud.url()),
-        route("in", "broker = 'site', filter = 'plant/#'", "broker = 'n'"),
+        route("in", "broker = 'site', topic = 'plant/#'", "broker = 'n'"),
         route(
             "up",
             "broker = 'n', subject = 'plant.>'",
@@ -208,12 +208,12 @@ async fn routes_chain_through_an_mqtt_broker() {
         broker("cloud", &cloud.url()),
         route(
             "in",
-            "broker = 'edge', filter = 'plant/#'",
+            "broker = 'edge', topic = 'plant/#'",
             "broker = 'site'",
         ),
         route(
             "up",
-            "broker = 'site', filter = 'plant/#'",
+            "broker = 'site', topic = 'plant/#'",
             "broker = 'cloud'",
         ),
     ]))
@@ -274,12 +274,12 @@ async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
         broker("b", &remote.url()),
         route(
             "out",
-            "broker = 'a', filter = 'local/#'",
+            "broker = 'a', topic = 'local/#'",
             "broker = 'b', topic = 'site/{rest}'",
         ),
         route(
             "in",
-            "broker = 'b', filter = 'site/#'",
+            "broker = 'b', topic = 'site/#'",
             "broker = 'a', topic = 'local/{rest}'",
         ),
     ]);
@@ -314,12 +314,12 @@ async fn cloud_hub_topics_are_unchanged_behind_their_prefix() {
         broker("b", &hub.url()) + "mqtt = { version = '3.1.1' }\n",
         route(
             "up",
-            "broker = 'a', filter = 'az/get/#'",
+            "broker = 'a', topic = 'az/get/#'",
             "broker = 'b', topic = '$hub/get/{rest}'",
         ),
         route(
             "down",
-            "broker = 'b', filter = '$hub/res/#'",
+            "broker = 'b', topic = '$hub/res/#'",
             "broker = 'a', topic = 'az/res/{rest}'",
         ),
     ]))

@@ -188,7 +188,7 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "chain"
-from = {{ listener = "mqtt", filter = "line/#" }}
+from = {{ listener = "mqtt", topic = "line/#" }}
 to = {{ weida = "{}/chain", pattern = "push", topic = "{{rest}}" }}
 ack_on = "accepted"
 attempt_timeout = "30s"

@@ -52,9 +52,9 @@ impl Fixture {
              name = 'pull'\nprotocol = 'zmq'\npattern = 'pull'
              bind = 'tcp://127.0.0.1:*'\nauth = ['anonymous']
              [[acl]]
-             principals = ['anonymous']\nlisten = 'pub'\nsubscribe = ['']
+             principals = ['anonymous']\nlistener = 'pub'\nsubscribe = ['']
              [[acl]]
-             principals = ['anonymous']\nlisten = 'pull'\npublish = ['']
+             principals = ['anonymous']\nlistener = 'pull'\npublish = ['']
              [gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\
              [admin]\nbind = \"127.0.0.1:{admin}\"\n"
         );
@@ -117,7 +117,7 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
     // its position.
     let to_a = "broker = 'n', subject = 'a.x', expect_stream = 'A', dedup = false";
     let to_b = "broker = 'n', subject = 'b.x', expect_stream = 'B', dedup = false";
-    let narrow = "broker = 'n', stream = 'IN', filter_subject = 'in.x'";
+    let narrow = "broker = 'n', stream = 'IN', subject = 'in.x'";
     let edits: [&[Route<'_>]; 4] = [
         &[("one", narrow, to_a), ("two", narrow, to_b)],
         &[("two", narrow, to_b)],

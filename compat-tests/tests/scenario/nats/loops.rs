@@ -37,7 +37,7 @@ protocol = "nats"
 url = "{}"
 [[route]]
 name = "there"
-from = {{ broker = "m", filter = "x/#" }}
+from = {{ broker = "m", topic = "x/#" }}
 to = {{ broker = "n" }}
 delivery = "at-most-once"
 [[route]]

@@ -149,7 +149,7 @@ ack_on = "accepted""#;
         r#"
 [[route]]
 name = "back"
-from = {{ broker = "b", stream = "ODD", consumer = "weida", filter_subject = ["odd.>"], provision = "ensure" }}
+from = {{ broker = "b", stream = "ODD", consumer = "weida", subject = ["odd.>"], provision = "ensure" }}
 to = {{ weida = "weida://{key}@{}/back", pattern = "push", topic = "{{rest}}" }}"#,
         binding.local_addr()
     );

@@ -18,7 +18,7 @@ protocol = "nats"
 url = "{}"
 [[route]]
 name = "jobs"
-from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
+from = {{ broker = "n", stream = "IN", consumer = "weida", subject = ["in.>"], provision = "ensure" }}
 to = {{ broker = "n", subject = "out.{{rest}}", expect_stream = "OUT" }}
 ack_on = "accepted"
 dead_letter = {{ to = {{ broker = "n", subject = "dead.{{topic}}", expect_stream = "DEAD" }} }}
@@ -90,7 +90,11 @@ async fn message_without_its_ordering_key_is_dead_lettered() {
         nats.create_stream(stream, &[subjects]).await;
     }
     nats.publish_with_retry("in.a", "whose?").await;
-    let gateway = gateway(&server, "ordering = 'per-key'\nkey = '{meta.customer}'").await;
+    let gateway = gateway(
+        &server,
+        "ordering = 'per-key'\nordering_key = '{meta.customer}'",
+    )
+    .await;
     nats.wait_for_count("DEAD", 1).await;
     let dead_letter = nats.read_stream("DEAD", 1).await.remove(0);
     assert_eq!(dead_letter.payload, "whose?");

@@ -35,7 +35,7 @@ name = "jobs"
 from = {{ weida = "/jobs", pattern = "pull" }}
 to = {{ broker = "n", subject = "jobs.{{topic}}", expect_stream = "JOBS", dedup = true }}
 ack_on = "accepted"
-in_flight = {in_flight}
+max_in_flight = {in_flight}
 {extra}
 [[acl]]
 principals = ["peer:*"]

@@ -42,13 +42,13 @@ url = "{}"
 nats = {{ inbox_prefix = "gw.inbox" }}
 [[route]]
 name = "data"
-from = {{ broker = "n", stream = "IN", consumer = "weida", filter_subject = ["in.>"], provision = "ensure" }}
+from = {{ broker = "n", stream = "IN", consumer = "weida", subject = ["in.>"], provision = "ensure" }}
 to = {{ broker = "n", subject = "{{rest}}", expect_stream = "DATA" }}
 dead_letter = {{ to = "store" }}
 allow_cycle = true
 [[route]]
 name = "config"
-from = {{ broker = "n", stream = "CONFIG", consumer = "weida", filter_subject = ["config.>"], provision = "ensure" }}
+from = {{ broker = "n", stream = "CONFIG", consumer = "weida", subject = ["config.>"], provision = "ensure" }}
 to = {{ broker = "n", subject = "$KV.cfg.{{rest}}", expect_stream = "KV_cfg" }}
 [admin]
 bind = "127.0.0.1:{}"

@@ -19,7 +19,7 @@ const WINDOW: usize = 32;
 /// A route's default prefetch.
 const PREFETCH: usize = 128;
 /// A rate limit, so that no flow finishes its share before the others have started.
-const RATE_LIMIT: &str = "rate = { per_second = 400, burst = 32 }";
+const RATE_LIMIT: &str = "rate_limit = { per_second = 400, burst = 32 }";
 
 /// Pushes each number until it is accepted, and moves to the next gateway after a kill.
 async fn push_all(numbers: Range<usize>, mut gateway_url: watch::Receiver<String>) {

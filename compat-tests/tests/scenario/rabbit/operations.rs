@@ -33,7 +33,7 @@ impl StoringBroker for Queues<'_> {
     }
 
     fn sink(name: &str) -> String {
-        format!(r#"{{ broker = "b", exchange = "", routing_key = "{name}" }}"#)
+        format!(r#"{{ broker = "b", exchange = "", topic = "{name}" }}"#)
     }
 
     async fn create(&self, name: &str) {
@@ -104,11 +104,11 @@ pub(super) async fn denied_queue_affects_only_its_route(harness: &Harness, clien
 [[route]]
 name = "denied"
 from = { broker = "rabbit", queue = "amq.gen-denied" }
-to = { broker = "rabbit", exchange = "", routing_key = "passed" }
+to = { broker = "rabbit", exchange = "", topic = "passed" }
 [[route]]
 name = "allowed"
 from = { broker = "rabbit", queue = "allowed" }
-to = { broker = "rabbit", exchange = "", routing_key = "passed" }"#;
+to = { broker = "rabbit", exchange = "", topic = "passed" }"#;
     let gateway = broker_gateway(harness, routes).await;
     let broken = r#"weida_gateway_route_state{route="denied",state="broken"}"#;
     gateway.wait_for_metric(broken, 1.0).await;

@@ -176,7 +176,7 @@ async fn pub_to_weida_subscribers() {
     let route = r#"
 [[route]]
 name = "flow"
-from = { socket = "socket", prefix = ["t."] }
+from = { socket = "socket", topic = ["t."] }
 to = { weida = "/feed", pattern = "publish" }
 delivery = "at-most-once"
 "#;

@@ -66,7 +66,7 @@ name = "ask"
 from = {{ socket = "ask" }}
 to = {{ weida = "{}", pattern = "request" }}
 delivery = "at-most-once"
-labels = true
+add_client_headers = true
 "#,
         peer.url("/ask")
     ))

@@ -231,7 +231,7 @@ url = "{}"
 pattern = "sub"
 [[route]]
 name = "feed"
-from = {{ socket = "feed", prefix = ["plant."], demand = true }}
+from = {{ socket = "feed", topic = ["plant."], subscribe_on_demand = true }}
 to = {{ weida = "/feed", pattern = "publish" }}
 delivery = "at-most-once"
 "#,

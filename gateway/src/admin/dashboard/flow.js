@@ -37,18 +37,15 @@ const MAX_TILES = 200;
 const NAME_KEYS = [
   "topic",
   "topics",
-  "filter",
   "filters",
   "subject",
   "subjects",
   "queue",
-  "routing_key",
   "exchange",
   "stream",
   "bucket",
   "address",
   "path",
-  "prefix",
   "events",
   "weida",
 ];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use weida_bridge::adapter::{
     AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, RouteSpec, SourceCaps,
 };
-use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
+use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
 use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{
@@ -60,17 +60,11 @@ impl<'a> RouteLoader<'a> {
         section: &Section,
         out: &mut Diagnostics,
     ) -> Option<RouteConfig> {
-        let mut section = legacy::upgrade(section, "route", None, out);
-        if section.is_table("set") && section.section("set").keys().next().is_none() {
-            // The legacy `set` table is empty because all of its keys were moved to `headers`.
-            section = section.without(&["set"]);
-        }
+        let section = section.clone();
         let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
         reader.skip(&["name", "from", "to"]);
         let mut options: RouteOptions = reader.read(out).unwrap_or_default();
-        let legacy_filter = expressions::read_legacy_filter(&section, &mut reader, out);
-        options.when = options.when.or(legacy_filter);
         reader.finish(out);
         check_options(&options, &section, out);
         let mut from = ends::read(self.scope, &section, "from", End::Source, out);

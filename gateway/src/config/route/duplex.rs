@@ -15,8 +15,7 @@ impl RouteLoader<'_> {
         let role = end.adapter.role.as_str();
         let names_end = |route: &&Section| {
             let table = route.section(key);
-            let legacy = table.text("listen").filter(|_| role == "listener");
-            table.text(role).or_else(|| table.text("socket")).or(legacy) == Some(&end.instance)
+            table.text(role).or_else(|| table.text("socket")) == Some(&end.instance)
         };
         let routes = self.scope.root.sections("route");
         routes.iter().filter(names_end).count()

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use weida_bridge::adapter::{AnyAdapter, AnyEnd, AnyInstance, RoleKind};
-use weida_bridge::config::{Diagnostics, Section, legacy, nearest};
+use weida_bridge::config::{Diagnostics, Section, nearest};
 use weida_bridge::engine::End;
 use weida_bridge::report;
 
@@ -24,9 +24,9 @@ pub(super) fn read(
     end: End,
     out: &mut Diagnostics,
 ) -> Option<AnyEnd> {
-    let (table, noun) = match end {
-        End::Source => ("route.from", "source"),
-        End::Sink => ("route.to", "destination"),
+    let noun = match end {
+        End::Source => "source",
+        End::Sink => "destination",
     };
     if !route.is_table(key) {
         let text = route.text(key);
@@ -52,9 +52,9 @@ pub(super) fn read(
         out.error(code, location, format!("`{key}` {problem}"), help);
         return None;
     }
-    let section = legacy::upgrade(&route.section(key), table, None, out);
+    let section = route.section(key);
     let (adapter, instance) = find_adapter(scope, &section, end, out)?;
-    let section = legacy::upgrade(&section, table, Some(adapter.protocol), out);
+    let section = section.with_protocol(adapter.protocol);
     let mut reader = section.reader();
     reader.read::<EndTarget>(out);
     let end = adapter.read_end(end, instance, &section, &mut reader, out);

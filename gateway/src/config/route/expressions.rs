@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use schemars::JsonSchema;
-use serde::Deserialize;
-use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size, files};
+use weida_bridge::config::{Diagnostics, Location, files};
 use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
@@ -13,54 +11,6 @@ use weida_expr::{
 
 use super::RouteOptions;
 use super::guarantee::RouteDraft;
-
-/// The key that `when` has replaced.
-#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
-struct LegacyFilter {
-    #[serde(rename = "where", default)]
-    conditions: Vec<LegacyCondition>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
-#[serde(default)]
-struct LegacyCondition {
-    content_type: Option<String>,
-    max_payload: Option<Size<0, GIB>>,
-}
-
-/// Reads the `where` conditions of an earlier version, and returns them as an expression.
-pub(super) fn read_legacy_filter(
-    section: &Section,
-    reader: &mut Reader,
-    out: &mut Diagnostics,
-) -> Option<String> {
-    if !section.has("where") {
-        return None;
-    }
-    if section.text("where").is_some() || section.has("when") {
-        reader.skip(&["where"]);
-        report!(out, error "E058" at section.key("where"), "`when` has replaced `where`";
-            help: "write one expression, as in `when = 'json.temp > 30 && size(payload) < 1024'`");
-        return None;
-    }
-    let filter: LegacyFilter = reader.read(out)?;
-    let mut terms = Vec::new();
-    for (condition, table) in filter.conditions.into_iter().zip(section.sections("where")) {
-        if table.keys().next().is_none() {
-            report!(out, error "E009" at table.location(), "this condition is empty";
-                help: "add `content_type` or `max_payload`, or remove the condition");
-        }
-        // A JSON string is also a CEL string.
-        let content_type = condition.content_type.map(serde_json::Value::from);
-        terms.extend(content_type.map(|quoted| format!("content_type == {quoted}")));
-        terms.extend(
-            condition
-                .max_payload
-                .map(|max| format!("size(payload) <= {}", max.get())),
-        );
-    }
-    (!terms.is_empty()).then(|| terms.join(" && "))
-}
 
 /// Compiles all expressions of a route. Returns `None` if it has no valid one.
 pub(super) fn compile_route(

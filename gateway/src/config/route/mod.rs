@@ -44,7 +44,7 @@ const BREAKER_PROBES: u32 = 3;
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteScope<'a> {
-    /// The whole document, with legacy names of top-level tables already replaced.
+    /// The whole document.
     pub(super) root: &'a Section,
     pub(super) adapters: &'a [AnyAdapter],
     /// The brokers and listeners whose tables were read successfully.
