@@ -10,30 +10,23 @@
 //! | [`store`] | Persistence of sessions and retained messages |
 //! | `quota` | The tenants' shares of a limit |
 //! | `sys` | The `$SYS` topics |
-//! | `cluster` | Spreads the sessions over the shards of a cluster, with the `cluster` feature |
 
 pub(crate) mod acl;
 pub(crate) mod auth;
-#[cfg(feature = "cluster")]
-pub(crate) mod cluster;
 pub(crate) mod io;
 pub(crate) mod quota;
 pub(crate) mod replies;
 pub(crate) mod router;
 pub(crate) mod session;
-#[cfg(not(feature = "cluster"))]
 mod standalone;
 pub mod store;
 pub(crate) mod sys;
 
 use std::sync::Arc;
 
-#[cfg(feature = "cluster")]
-pub(crate) use self::cluster::{ListenerRole, is_primary, is_shard};
 use self::replies::PendingReplies;
 use self::router::Router;
 use self::session::Journal;
-#[cfg(not(feature = "cluster"))]
 pub(crate) use self::standalone::{ListenerRole, is_primary, is_shard};
 use crate::metrics::ListenerMetrics;
 

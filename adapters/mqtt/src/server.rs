@@ -1,17 +1,12 @@
 //! The MQTT server: all listeners of a gateway, with their sessions and routes.
 
 mod reload;
-#[cfg(test)]
-#[cfg(feature = "cluster")]
-mod simulation;
 mod state;
 mod tenants;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-#[cfg(feature = "cluster")]
-use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -22,8 +17,6 @@ use weida_bridge::adapter::ComponentError;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::Mesh;
 use crate::broker::io::{
     AcceptLoop, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
     reauthorize_retained, restore,
@@ -193,9 +186,6 @@ impl ServerTask {
         // This needs the password files, which are not active yet when the store is loaded.
         reauthorize_retained(&server.current_contexts());
         let stop = stop.child_token();
-        #[cfg(feature = "cluster")]
-        let mut mesh = server.start_mesh(unclaimed, &stop).await;
-        #[cfg(not(feature = "cluster"))]
         unclaimed.delete(&**sessions.journal());
         let contexts = server.current_contexts();
         for client in std::mem::take(&mut *sessions.interrupted.lock()) {
@@ -233,9 +223,6 @@ impl ServerTask {
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
         while !(stopping && listener_tasks.is_empty()) {
-            #[cfg(feature = "cluster")]
-            let mesh_panic = OptionFuture::from(mesh.as_mut().map(Mesh::wait_for_panic));
-            #[cfg(not(feature = "cluster"))]
             let mesh_panic = std::future::ready(None::<tokio::task::JoinError>);
             tokio::select! {
                 biased;
@@ -299,10 +286,6 @@ impl ServerTask {
             }
         }
         sessions.end_all();
-        #[cfg(feature = "cluster")]
-        if let Some(mesh) = mesh {
-            mesh.close().await;
-        }
         finishing.close();
         if timeout_at(deadline, finishing.wait()).await.is_err() {
             report.aborted_publishes = finishing.len();

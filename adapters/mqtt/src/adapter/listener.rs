@@ -35,7 +35,6 @@ impl Adapter for MqttListener {
     const PROTOCOL: &'static str = "mqtt";
     const TITLE: &'static str = "MQTT";
     const SHARED: bool = true;
-    const SHARDED: bool = true;
     const ACL_KEYS: &'static [&'static str] = &["client_id", "retain", "will", "rate", "ordered"];
     const WATCHED: &'static [WatchedCounter] = &[
         WatchedCounter {

@@ -11,8 +11,6 @@ use tokio::sync::oneshot;
 use weida_bridge::GatewayId;
 
 use crate::broker::io::{PublishRejection, PublishVerdict};
-#[cfg(feature = "cluster")]
-use crate::codec::MessageProperties;
 use crate::codec::{Publish, ReasonCode, TopicName};
 use crate::metrics::{Counter, RejectionCause};
 
@@ -82,16 +80,6 @@ impl PendingReplies {
         })
     }
 
-    /// Returns the address of a request that another shard of the cluster has forwarded.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn address_of(&self, request: &MessageProperties) -> Option<ReplyAddress> {
-        let topic = request.response_topic.clone()?;
-        Some(ReplyAddress {
-            token: topic.as_str().strip_prefix(&*self.prefix)?.into(),
-            correlation: request.correlation_data.clone()?,
-            topic,
-        })
-    }
 
     /// Publishes a request and registers it. `publish` returns the sessions that received the
     /// request. Returns `None` if no session did.

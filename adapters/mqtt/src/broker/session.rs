@@ -391,16 +391,6 @@ impl Session {
         self.journal().save_session(key, record);
     }
 
-    /// Stores the will with a later version, if it is stored at all.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn update_will(&self, will: &crate::codec::Will, version: u64) {
-        let will = Some((will, Some(version)));
-        if self.has_stored_will.load(Ordering::Relaxed) {
-            self.journal().save_will(StoredKey::of(self.key()), will);
-        } else if !self.has_ended() {
-            self.persister.save_will(will);
-        }
-    }
 
     /// Returns the waker of the connection's driver.
     pub(crate) fn waker(&self) -> &AtomicWaker {

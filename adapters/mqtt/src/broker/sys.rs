@@ -11,8 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, Scope};
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
 use crate::codec::{Publish, TopicName};
 use crate::metrics::ListenerMetrics;
@@ -107,11 +105,6 @@ impl SysTopics {
         let _: Result<_, RetainedQuotaExceeded> = self.router.retained().set(&message, now);
         // In a cluster, each shard publishes to its own subscribers.
         let context = PublishContext {
-            #[cfg(feature = "cluster")]
-            forward: ForwardOptions {
-                scope: Scope::Local,
-                ..ForwardOptions::default()
-            },
             ..PublishContext::default()
         };
         self.router.publish(topic.as_bytes(), context, || message);

@@ -132,12 +132,6 @@ impl fmt::Display for PacketType {
     }
 }
 
-/// Returns the first packet in `bytes` without decoding it, if it is complete.
-#[cfg(feature = "cluster")]
-pub(crate) fn complete_packet(bytes: &[u8]) -> Option<&[u8]> {
-    let (body_bytes, length_bytes) = super::varint::decode(bytes.get(1..)?).ok()??;
-    bytes.get(..=length_bytes.checked_add(usize::try_from(body_bytes).ok()?)?)
-}
 
 /// Splits a first byte and checks that its flags are the fixed ones of its type.
 pub(super) fn parse_first_byte(byte: u8) -> Result<(PacketType, u8), Violation> {

@@ -58,8 +58,6 @@ pub use self::disconnect::{Disconnect, DisconnectProperties};
 pub use self::encoder::{EncodeError, Encoder};
 pub use self::error::{Violation, ViolationScope};
 pub use self::fixed_header::PacketType;
-#[cfg(feature = "cluster")]
-pub(crate) use self::fixed_header::complete_packet;
 pub use self::ids::{ClientId, PacketId, Password, SubscriptionId, UserName};
 pub use self::limits::Limits;
 pub(crate) use self::malformed::unknown_topic;

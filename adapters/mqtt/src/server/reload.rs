@@ -131,8 +131,6 @@ impl PreparedConfig {
         drop(listeners);
         for removed in &previous {
             removed.closing.cancel();
-            #[cfg(feature = "cluster")]
-            removed.state.current().role.close_relays();
             server
                 .sessions
                 .close_listener_connections(&removed.state.current().name);

@@ -17,14 +17,10 @@ use weida_net::{PreparedTls, ServerTls};
 use super::ListenerTask;
 use super::tenants::Tenants;
 use crate::broker::acl::RecentRules;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{LocalShard, Mesh};
 use crate::broker::io::{
     self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
 };
 use crate::broker::replies::PendingReplies;
-#[cfg(feature = "cluster")]
-use crate::broker::router::StoredQueues;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
 use crate::broker::sys::{self, SysTopics};
@@ -53,8 +49,6 @@ pub(super) struct ServerState {
     pub(super) resends_retained: bool,
     /// Whether this is one of the shards of a cluster.
     is_shard: bool,
-    #[cfg(feature = "cluster")]
-    shard: Option<LocalShard>,
     groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
     /// The active listeners, in configuration order.
     listeners: Mutex<Vec<ListenerHandle>>,
@@ -122,8 +116,6 @@ impl ServerState {
         journal: Arc<dyn Journal>,
     ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
-        #[cfg(feature = "cluster")]
-        let shard = LocalShard::new(cx, &journal);
         let mut sessions = SessionTable::new(&config.limits, journal);
         sessions.stores_all_wills = config.stores_all_wills;
         let server = Self {
@@ -133,8 +125,6 @@ impl ServerState {
             durable: cx.process.store.is_some(),
             resends_retained: is_primary(cx),
             is_shard: is_shard(cx),
-            #[cfg(feature = "cluster")]
-            shard,
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
@@ -154,27 +144,6 @@ impl ServerState {
             .collect()
     }
 
-    /// Connects to the other shards, if this is one of a cluster. They may have members for the
-    /// `unclaimed` queues, which are deleted otherwise.
-    #[cfg(feature = "cluster")]
-    pub(super) async fn start_mesh(
-        self: &Arc<Self>,
-        unclaimed: StoredQueues,
-        stop: &CancellationToken,
-    ) -> Option<Mesh> {
-        let Some(shard) = &self.shard else {
-            unclaimed.delete(&**self.sessions.journal());
-            return None;
-        };
-        let server = Arc::clone(self);
-        let groups = move || {
-            let describe =
-                |group: &ListenerGroup| (Arc::clone(&group.name), server.destination(group));
-            server.groups().values().map(describe).collect()
-        };
-        let journal = self.sessions.journal();
-        Some(Mesh::start(shard, journal, unclaimed, groups, stop).await)
-    }
 
     fn destination(&self, group: &ListenerGroup) -> GroupHandle {
         GroupHandle {
@@ -189,12 +158,6 @@ impl ServerState {
     pub(super) async fn publish_sys_topics(self: Arc<Self>, stop: CancellationToken) {
         let groups = || self.sys_topics();
         let publish = async {
-            #[cfg(feature = "cluster")]
-            if let Some(shard) = &self.shard {
-                let publish = sys::run(groups, || shard.fetch_counts());
-                tokio::join!(publish, shard.serve_counts(groups));
-                return;
-            }
             sys::run(groups, || std::future::ready(Vec::new())).await;
         };
         stop.run_until_cancelled(publish).await;
@@ -352,11 +315,6 @@ impl ServerState {
                     is_sharded: self.is_shard,
                 };
                 let router = Router::new(retained, shares);
-                #[cfg(feature = "cluster")]
-                let router = match &self.shard {
-                    Some(shard) => shard.join(router, &name, listener.options.mqtt.share_strategy),
-                    None => router,
-                };
                 ListenerGroup {
                     name,
                     router: Arc::new(router),

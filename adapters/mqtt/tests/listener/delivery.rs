@@ -1,11 +1,5 @@
 //! Tests of the listener as the destination of a route that retries. See `docs/delivery.md`.
-//!
-//! Most of them also run in a cluster, with the subscribers on other shards than the route.
 
-#[cfg(feature = "cluster")]
-use std::cell::RefCell;
-#[cfg(feature = "cluster")]
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -15,10 +9,7 @@ use weida_bridge::metrics::RetryCause;
 use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, ClientId, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
-use weida_mqtt::metrics::ListenerMetrics;
 
-#[cfg(feature = "cluster")]
-use crate::common::TestCluster;
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
     persistent_config, persistent_options,
@@ -28,67 +19,32 @@ const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// Longer than the time after which a subscriber counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(6);
 
-/// The number of shards. The route is on shard 0, and the subscribers take turns on the others.
-type Shards = usize;
 
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
-    #[cfg(feature = "cluster")]
-    cluster: Option<TestCluster>,
-    single: Option<TestServer>,
-    /// The client IDs, in the order of their first use.
-    #[cfg(feature = "cluster")]
-    clients: RefCell<Vec<ClientId>>,
+    server: TestServer,
     route_table: MemoryRouteTable,
     source: SourceHandle,
     acknowledged: usize,
 }
 
-/// Starts a cluster in which only shard 0 has the routes.
-#[cfg(feature = "cluster")]
-async fn start_cluster(shards: Shards, config: &Config, routes: &MemoryRouteTable) -> TestCluster {
-    let without_routes = Config {
-        egress: Vec::new(),
-        ..config.clone()
-    };
-    let mut cluster = TestCluster::without_owners(without_routes, shards).await;
-    cluster.start_shard_with(0, config, routes.clone()).await;
-    for shard in 1..shards {
-        cluster.start_shard(shard).await;
-    }
-    cluster
-}
 
 impl RouteFixture {
-    async fn start(shards: Shards, queue_messages: u64) -> Self {
+    async fn start(queue_messages: u64) -> Self {
         let limit = |config: &mut Config| {
             config.listeners[0].options.mqtt.queue_messages = Count::new(queue_messages)
         };
-        Self::with(shards, settings(), limit).await
+        Self::with(settings(), limit).await
     }
 
-    async fn with(shards: Shards, settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
+    async fn with(settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
         let mut config = persistent_config();
         config.egress = vec![egress("out", AckOn::Receipt)];
         edit(&mut config);
         let route_table = MemoryRouteTable::new();
         route_table.add_route("out", settings);
         let source = route_table.source(&"out".into()).unwrap();
-        #[cfg(feature = "cluster")]
-        let cluster = match shards {
-            1 => None,
-            _ => Some(start_cluster(shards, &config, &route_table).await),
-        };
-        let single = match shards {
-            1 => Some(TestServer::start(config, route_table.clone()).await),
-            _ => None,
-        };
-        Self {
-            #[cfg(feature = "cluster")]
-            cluster,
-            single,
-            #[cfg(feature = "cluster")]
-            clients: RefCell::default(),
+        Self { server: TestServer::start(config, route_table.clone()).await,
             route_table,
             source,
             acknowledged: 0,
@@ -126,30 +82,7 @@ impl RouteFixture {
     }
 
     async fn connect(&self, options: ConnectOptions) -> Client {
-        #[cfg(feature = "cluster")]
-        if let Some(cluster) = &self.cluster {
-            let mut options = options;
-            let name = options.connect.client_id.clone();
-            self.clients.borrow_mut().push(name.clone());
-            let turn = self.clients.borrow().iter().position(|id| *id == name);
-            let shard = 1 + turn.unwrap() % (cluster.disks.len() - 1);
-            options.connect.client_id =
-                ClientId::parse(&cluster.id_on(shard, name.as_str())).unwrap();
-            return cluster.connect(options).await;
-        }
-        Client::connect(self.single.as_ref().unwrap().addr, options).await
-    }
-
-    /// Adds up a metric of all shards.
-    fn sum(&self, metric: impl Fn(&ListenerMetrics) -> u64) -> u64 {
-        let servers = self.single.iter();
-        #[cfg(feature = "cluster")]
-        let servers = servers.chain(
-            self.cluster
-                .iter()
-                .flat_map(|cluster| (0..cluster.disks.len()).map(|n| cluster.shard(n))),
-        );
-        servers.map(|server| metric(&server.metrics)).sum()
+        Client::connect(self.server.addr, options).await
     }
 
     async fn subscriber(&self, options: ConnectOptions, filter: &str, qos: QoS) -> Client {
@@ -169,7 +102,7 @@ impl RouteFixture {
             .subscriber(persistent_options("sleeper"), filter, qos)
             .await;
         client.disconnect(ReasonCode::Success).await;
-        let offline = || self.sum(|metrics| metrics.sessions_offline.get());
+        let offline = || self.server.metrics.sessions_offline.get();
         eventually("the session is offline", || offline() == 1).await;
     }
 
@@ -178,7 +111,7 @@ impl RouteFixture {
     }
 
     fn dropped(&self) -> u64 {
-        self.sum(|metrics| metrics.queue_dropped(QueueFull::DropNewest).get())
+        self.server.metrics.queue_dropped(QueueFull::DropNewest).get()
     }
 }
 
@@ -213,17 +146,19 @@ async fn consume(client: &mut Client, numbers: std::ops::Range<u8>) {
     client.assert_silent_for(QUIET_PERIOD).await;
 }
 
-async fn messages_wait_for_the_first_subscriber(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn messages_wait_for_the_first_subscriber() {
+    let mut route = RouteFixture::start(1000).await;
     route.send("cmd", 0..100, 1).await;
     assert_eq!(route.acknowledged().await, 0);
     consume(&mut route.clean_subscriber("worker", "cmd").await, 0..100).await;
     assert_eq!(route.acknowledged().await, 100);
 }
 
-async fn offline_session_receives_each_message_once(shards: Shards) {
+#[tokio::test]
+async fn offline_session_receives_each_message_once() {
     for filter in ["cmd", "$share/g/cmd"] {
-        let mut route = RouteFixture::start(shards, 1000).await;
+        let mut route = RouteFixture::start(1000).await;
         route.offline_subscriber(filter, QoS::AtLeastOnce).await;
         route.send("cmd", 0..10, 1).await;
         assert_eq!(route.acknowledged().await, 10);
@@ -232,12 +167,13 @@ async fn offline_session_receives_each_message_once(shards: Shards) {
     }
 }
 
-async fn v311_subscriber_gets_each_message_once_across_reconnects(shards: Shards) {
+#[tokio::test]
+async fn v311_subscriber_gets_each_message_once_across_reconnects() {
     // Messages could overtake a SUBACK that waits for the store.
     let in_memory = |config: &mut Config| {
         config.listeners[0].options.mqtt.durable_sessions = DurableSessions::Process;
     };
-    let mut route = RouteFixture::with(shards, settings(), in_memory).await;
+    let mut route = RouteFixture::with(settings(), in_memory).await;
     let (clean, non_clean) = (
         || ConnectOptions::v4("clean"),
         || ConnectOptions::v4("kept").not_clean(),
@@ -257,8 +193,9 @@ async fn v311_subscriber_gets_each_message_once_across_reconnects(shards: Shards
     consume(&mut route.connect(non_clean()).await, 20..30).await;
 }
 
-async fn offline_qos0_session_does_not_count_as_a_subscriber(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn offline_qos0_session_does_not_count_as_a_subscriber() {
+    let mut route = RouteFixture::start(1000).await;
     route.offline_subscriber("cmd", QoS::AtMostOnce).await;
     route.send("cmd", 0..10, 1).await;
     assert_eq!(route.acknowledged().await, 0);
@@ -266,9 +203,10 @@ async fn offline_qos0_session_does_not_count_as_a_subscriber(shards: Shards) {
     assert_eq!(route.acknowledged().await, 10);
 }
 
-async fn full_queue_holds_back_only_its_own_topic(shards: Shards) {
+#[tokio::test]
+async fn full_queue_holds_back_only_its_own_topic() {
     for filter in ["cmd/7", "$share/g/cmd/7"] {
-        let mut route = RouteFixture::start(shards, 8).await;
+        let mut route = RouteFixture::start(8).await;
         route.offline_subscriber(filter, QoS::AtLeastOnce).await;
         let mut online = route.clean_subscriber("awake", "cmd/8").await;
         route.send("cmd.7", 0..50, 1).await;
@@ -280,8 +218,9 @@ async fn full_queue_holds_back_only_its_own_topic(shards: Shards) {
     }
 }
 
-async fn full_offline_queue_does_not_affect_other_subscribers(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 8).await;
+#[tokio::test]
+async fn full_offline_queue_does_not_affect_other_subscribers() {
+    let mut route = RouteFixture::start(8).await;
     route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
     let mut online = route.clean_subscriber("awake", "cmd").await;
     route.send("cmd", 0..50, 1).await;
@@ -290,8 +229,9 @@ async fn full_offline_queue_does_not_affect_other_subscribers(shards: Shards) {
     consume(&mut route.reconnect_subscriber().await, 0..8).await;
 }
 
-async fn slow_subscriber_beside_a_fast_one_loses_nothing(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 8).await;
+#[tokio::test]
+async fn slow_subscriber_beside_a_fast_one_loses_nothing() {
+    let mut route = RouteFixture::start(8).await;
     let mut fast = route.clean_subscriber("fast", "cmd").await;
     let slow = persistent_options("slow").receive_maximum(1);
     let mut slow = route.subscriber(slow, "cmd", QoS::AtLeastOnce).await;
@@ -302,8 +242,9 @@ async fn slow_subscriber_beside_a_fast_one_loses_nothing(shards: Shards) {
     assert_eq!((route.acknowledged().await, route.dropped()), (100, 0));
 }
 
-async fn session_resumed_with_a_full_queue_loses_nothing_more(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 8).await;
+#[tokio::test]
+async fn session_resumed_with_a_full_queue_loses_nothing_more() {
+    let mut route = RouteFixture::start(8).await;
     route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
     let mut fast = route.clean_subscriber("fast", "cmd").await;
     route.send("cmd", 0..8, 1).await;
@@ -314,10 +255,11 @@ async fn session_resumed_with_a_full_queue_loses_nothing_more(shards: Shards) {
     assert_eq!((route.acknowledged().await, route.dropped()), (100, 0));
 }
 
-async fn burst_to_a_qos_0_subscriber_loses_nothing(shards: Shards) {
+#[tokio::test]
+async fn burst_to_a_qos_0_subscriber_loses_nothing() {
     let small =
         |config: &mut Config| config.listeners[0].options.mqtt.write_buffer = Size::new(4096);
-    let mut route = RouteFixture::with(shards, settings(), small).await;
+    let mut route = RouteFixture::with(settings(), small).await;
     let mut reader = route
         .subscriber(ConnectOptions::v5("r"), "cmd", QoS::AtMostOnce)
         .await;
@@ -326,9 +268,10 @@ async fn burst_to_a_qos_0_subscriber_loses_nothing(shards: Shards) {
     assert_eq!(route.acknowledged().await, 200);
 }
 
-async fn unacknowledged_messages_go_to_the_next_subscriber(shards: Shards) {
+#[tokio::test]
+async fn unacknowledged_messages_go_to_the_next_subscriber() {
     for filter in ["cmd", "$share/g/cmd"] {
-        let mut route = RouteFixture::start(shards, 1000).await;
+        let mut route = RouteFixture::start(1000).await;
         let mut first = route.clean_subscriber("first", filter).await;
         route.send("cmd", 0..100, 1).await;
         receive(&mut first, 0..20).await;
@@ -339,8 +282,9 @@ async fn unacknowledged_messages_go_to_the_next_subscriber(shards: Shards) {
     }
 }
 
-async fn disconnect_causes_no_duplicate_for_other_subscribers(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn disconnect_causes_no_duplicate_for_other_subscribers() {
+    let mut route = RouteFixture::start(1000).await;
     let mut staying = route.clean_subscriber("stays", "cmd").await;
     let leaving = route.clean_subscriber("leaves", "cmd").await;
     route.send("cmd", 0..10, 1).await;
@@ -350,8 +294,9 @@ async fn disconnect_causes_no_duplicate_for_other_subscribers(shards: Shards) {
     staying.assert_silent_for(QUIET_PERIOD).await;
 }
 
-async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate() {
+    let mut route = RouteFixture::start(1000).await;
     let mut stalled = route.clean_subscriber("mute", "cmd/7").await;
     let mut online = route.clean_subscriber("awake", "cmd/8").await;
     // Send more messages than the route's `max_in_flight`.
@@ -369,14 +314,15 @@ async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate(shards: Shard
     assert_eq!(route.acknowledged().await, 201);
 }
 
-async fn slow_subscriber_blocks_no_others_and_gets_each_message_once(shards: Shards) {
+#[tokio::test]
+async fn slow_subscriber_blocks_no_others_and_gets_each_message_once() {
     for options in [
         ConnectOptions::v5("slow"),
         ConnectOptions::v4("slow"),
         persistent_options("slow"),
         ConnectOptions::v4("slow").not_clean(),
     ] {
-        let mut route = RouteFixture::start(shards, 8).await;
+        let mut route = RouteFixture::start(8).await;
         let mut slow = route.subscriber(options, "cmd/7", QoS::AtLeastOnce).await;
         let mut online = route.clean_subscriber("awake", "cmd/8").await;
         // Send more messages than the route's `max_in_flight`.
@@ -396,12 +342,13 @@ async fn slow_subscriber_blocks_no_others_and_gets_each_message_once(shards: Sha
     }
 }
 
-async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source(shards: Shards) {
+#[tokio::test]
+async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source() {
     let with_spool = RouteSettings {
         can_spool: true,
         ..settings()
     };
-    let mut route = RouteFixture::with(shards, with_spool, |_| {}).await;
+    let mut route = RouteFixture::with(with_spool, |_| {}).await;
     let mut slow = route.clean_subscriber("slow", "cmd/7").await;
     let _awake = route.clean_subscriber("awake", "cmd/8").await;
     route.send("cmd.7", 0..100, 1).await;
@@ -415,9 +362,10 @@ async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source(sha
     consume(&mut slow, 8..100).await;
 }
 
-async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one(shards: Shards) {
+#[tokio::test]
+async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one() {
     for options in [ConnectOptions::v5("slow"), persistent_options("slow")] {
-        let mut route = RouteFixture::start(shards, 8).await;
+        let mut route = RouteFixture::start(8).await;
         let mut fast = route.clean_subscriber("fast", "cmd").await;
         let options = options.receive_maximum(1);
         let mut slow = route.subscriber(options, "cmd", QoS::AtLeastOnce).await;
@@ -436,8 +384,9 @@ async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one(s
     }
 }
 
-async fn new_subscriber_gets_the_messages_of_a_stalled_one(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn new_subscriber_gets_the_messages_of_a_stalled_one() {
+    let mut route = RouteFixture::start(1000).await;
     let mut half_open = route.clean_subscriber("before-reboot", "cmd").await;
     route.send("cmd", 0..10, 1).await;
     receive(&mut half_open, 0..10).await;
@@ -452,8 +401,9 @@ async fn new_subscriber_gets_the_messages_of_a_stalled_one(shards: Shards) {
     half_open.assert_silent_for(QUIET_PERIOD).await;
 }
 
-async fn subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry() {
+    let mut route = RouteFixture::start(1000).await;
     let mut stalled = route.clean_subscriber("stalls", "cmd").await;
     let mut leaving = route.clean_subscriber("leaves", "cmd").await;
     route.send("cmd", 0..1, 1).await;
@@ -467,8 +417,9 @@ async fn subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry(shards
     assert!(retries.sum::<u64>() < 20, "{counters:?}");
 }
 
-async fn stalled_worker_does_not_hold_up_its_group(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn stalled_worker_does_not_hold_up_its_group() {
+    let mut route = RouteFixture::start(1000).await;
     let options = ConnectOptions::v5("busy").receive_maximum(1);
     let mut busy = route
         .subscriber(options, "$share/g/jobs", QoS::AtLeastOnce)
@@ -485,7 +436,8 @@ async fn stalled_worker_does_not_hold_up_its_group(shards: Shards) {
     assert_eq!(route.acknowledged().await, 10);
 }
 
-async fn stalled_group_blocks_neither_other_topics_nor_a_new_member(shards: Shards) {
+#[tokio::test]
+async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
     for (messages, full) in [
         (1000, QueueFull::DropNewest),
         // The backlog exceeds the group's queue.
@@ -501,7 +453,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member(shards: Shar
             let queue = &mut config.listeners[0].options.mqtt;
             (queue.queue_messages, queue.queue_full) = (Count::new(messages), full);
         };
-        let mut route = RouteFixture::with(shards, small, limit).await;
+        let mut route = RouteFixture::with(small, limit).await;
         let mut stalled = route.clean_subscriber("mute", "$share/g/jobs").await;
         let mut online = route.clean_subscriber("awake", "cmd").await;
         // More than the route's buffer holds.
@@ -526,12 +478,13 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member(shards: Shar
     }
 }
 
-async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group(shards: Shards) {
+#[tokio::test]
+async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
     let with_spool = RouteSettings {
         can_spool: true,
         ..settings()
     };
-    let mut route = RouteFixture::with(shards, with_spool, |_| {}).await;
+    let mut route = RouteFixture::with(with_spool, |_| {}).await;
     let mut stalled = route.clean_subscriber("mute", "$share/g/jobs").await;
     route.send("jobs", 0..10, 1).await;
     receive(&mut stalled, 0..10).await;
@@ -552,7 +505,8 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group(shards: Shar
     .await;
 }
 
-async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber(shards: Shards) {
+#[tokio::test]
+async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
     let store_first = RouteSettings {
         overflow: Overflow::Spill,
         store_first: true,
@@ -561,23 +515,24 @@ async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber(shards: Sh
         on_unroutable: Unroutable::Filter,
         ..settings()
     };
-    let mut route = RouteFixture::with(shards, store_first, |_| {}).await;
+    let mut route = RouteFixture::with(store_first, |_| {}).await;
     route.send("cmd", 0..20, 1).await;
     route.wait_for_acknowledged(20).await;
     advance_clock(Duration::from_secs(60)).await;
     receive(&mut route.clean_subscriber("crashes", "cmd").await, 0..1).await;
-    let sessions = || route.sum(|metrics| metrics.sessions.get());
+    let sessions = || route.server.metrics.sessions.get();
     eventually("its session ends", || sessions() == 0).await;
     consume(&mut route.clean_subscriber("returns", "cmd").await, 0..20).await;
 }
 
-async fn messages_rejected_by_the_subscriber_are_dead_lettered(shards: Shards) {
+#[tokio::test]
+async fn messages_rejected_by_the_subscriber_are_dead_lettered() {
     for filter in ["cmd", "$share/g/cmd"] {
         let with_dead_letters = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             ..settings()
         };
-        let mut route = RouteFixture::with(shards, with_dead_letters, |_| {}).await;
+        let mut route = RouteFixture::with(with_dead_letters, |_| {}).await;
         let mut worker = route.clean_subscriber("worker", filter).await;
         route.send("cmd", 0..200, 1).await;
         for number in 0..200 {
@@ -595,8 +550,9 @@ async fn messages_rejected_by_the_subscriber_are_dead_lettered(shards: Shards) {
     }
 }
 
-async fn long_topic_and_many_headers_reach_the_subscriber(shards: Shards) {
-    let mut route = RouteFixture::start(shards, 1000).await;
+#[tokio::test]
+async fn long_topic_and_many_headers_reach_the_subscriber() {
+    let mut route = RouteFixture::start(1000).await;
     let mut reader = route.clean_subscriber("reader", "#").await;
     let topic = "x".repeat(60_000);
     let mut message = envelope(&topic, b"");
@@ -610,25 +566,6 @@ async fn long_topic_and_many_headers_reach_the_subscriber(shards: Shards) {
     assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
 }
 
-#[cfg(feature = "cluster")]
-#[tokio::test]
-async fn full_queue_on_a_shard_does_not_cost_a_shared_subscription_there_its_messages() {
-    let mut route = RouteFixture::start(3, 64).await;
-    route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
-    route.send("cmd", 0..64, 1).await;
-    let mut elsewhere = route.clean_subscriber("elsewhere", "$share/g/cmd").await;
-    let mut beside = route.clean_subscriber("beside", "$share/g/cmd").await;
-    route.send("cmd", 64..104, 1).await;
-    // The split between the members depends on when each shard reports its load.
-    let mut missing = BTreeSet::from_iter(64..104);
-    while !missing.is_empty() {
-        let publish = tokio::select! {
-            publish = elsewhere.next_message() => publish,
-            publish = beside.next_message() => publish,
-        };
-        assert!(missing.remove(&publish.payload[0]));
-    }
-}
 
 #[tokio::test]
 async fn message_too_large_for_its_only_subscriber_is_rejected() {
@@ -643,47 +580,3 @@ async fn message_too_large_for_its_only_subscriber_is_rejected() {
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
 }
 
-/// Defines each test once for every number of shards.
-macro_rules! tests {
-    ($($name:ident,)*) => {
-        tests!(single, 1, $($name,)*);
-        #[cfg(feature = "cluster")]
-        tests!(other_shard, 2, $($name,)*);
-        #[cfg(feature = "cluster")]
-        tests!(several_shards, 3, $($name,)*);
-    };
-    ($module:ident, $shards:literal, $($name:ident,)*) => {
-        mod $module {
-            $(#[tokio::test]
-            async fn $name() {
-                super::$name($shards).await;
-            })*
-        }
-    };
-}
-
-tests! {
-    messages_wait_for_the_first_subscriber,
-    offline_session_receives_each_message_once,
-    v311_subscriber_gets_each_message_once_across_reconnects,
-    offline_qos0_session_does_not_count_as_a_subscriber,
-    full_queue_holds_back_only_its_own_topic,
-    full_offline_queue_does_not_affect_other_subscribers,
-    slow_subscriber_beside_a_fast_one_loses_nothing,
-    session_resumed_with_a_full_queue_loses_nothing_more,
-    burst_to_a_qos_0_subscriber_loses_nothing,
-    unacknowledged_messages_go_to_the_next_subscriber,
-    disconnect_causes_no_duplicate_for_other_subscribers,
-    stalled_subscriber_blocks_no_others_and_gets_no_duplicate,
-    slow_subscriber_blocks_no_others_and_gets_each_message_once,
-    backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source,
-    subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one,
-    new_subscriber_gets_the_messages_of_a_stalled_one,
-    subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry,
-    stalled_worker_does_not_hold_up_its_group,
-    stalled_group_blocks_neither_other_topics_nor_a_new_member,
-    jobs_of_a_stalled_worker_are_spooled_and_survive_its_group,
-    spooled_messages_survive_an_absent_and_a_crashing_subscriber,
-    messages_rejected_by_the_subscriber_are_dead_lettered,
-    long_topic_and_many_headers_reach_the_subscriber,
-}

@@ -8,8 +8,6 @@ mod access;
 mod blocked;
 mod bridges;
 mod bursts;
-#[cfg(feature = "cluster")]
-mod cluster;
 mod connect;
 mod crowding;
 mod delivery;
@@ -22,8 +20,6 @@ mod flow;
 mod isolation;
 mod malformed;
 mod memory;
-#[cfg(feature = "cluster")]
-mod mesh;
 mod model;
 mod panics;
 mod reload;

@@ -9,8 +9,6 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{AuthMethod, Config};
 use weida_mqtt::metrics::CloseCause;
 
-#[cfg(feature = "cluster")]
-use crate::common::TestCluster;
 use crate::common::{Client, ConnectOptions, TestServer, allow, config};
 
 const METHOD: &str = "SCRAM-SHA-256";
@@ -229,14 +227,3 @@ async fn wrong_proofs_count_towards_the_login_throttle() {
     }
 }
 
-#[cfg(feature = "cluster")]
-#[tokio::test]
-async fn scram_works_through_a_front_end() {
-    let cluster = TestCluster::start(scram_config(), 2).await;
-    let (mut client, connack) = connect(&cluster.front, &mut ScramClient::new("ann", "ann")).await;
-    assert_eq!(connack.reason, ReasonCode::Success);
-    let denied = client.publish_acked("bob", b"").await;
-    assert_eq!(denied, ReasonCode::NotAuthorized);
-    let (_, connack) = connect(&cluster.front, &mut ScramClient::new("ann", "bob")).await;
-    assert_eq!(connack.reason, ReasonCode::BadUserNameOrPassword);
-}

@@ -18,8 +18,6 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry, WebSocket};
 use weida_mqtt::metrics::Operation;
 
-#[cfg(feature = "cluster")]
-use crate::common::TestCluster;
 use crate::common::{
     Client, ConnectOptions, Disk, TestServer, allow, config, eventually, persistent_options,
 };
@@ -433,39 +431,3 @@ async fn renewed_certificate_keeps_its_session_across_a_restart() {
     }
 }
 
-#[cfg(feature = "cluster")]
-#[tokio::test]
-async fn relayed_client_loses_its_connection_and_will_when_either_gateway_drops_its_ca() {
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
-    let (optional, auth) = (ClientAuth::Optional, AuthMethod::ClientCert);
-    let mut config = tls_config(&pki, dir.path(), optional, auth, None, None);
-    config.listeners[0].common.auth.push(AuthMethod::Anonymous);
-    let (mut distrusting, other_ca) = (config.clone(), dir.path().join("other.pem"));
-    std::fs::write(&other_ca, Pki::new().ca.pem()).unwrap();
-    let tls = distrusting.listeners[0].common.tls.as_mut().unwrap();
-    tls.client_ca_file = Some(other_ca.into());
-    for is_shard_reloaded in [false, true] {
-        let cluster = TestCluster::start(config.clone(), 1).await;
-        let tls = connect_tls(&cluster.front, &pki, None).await.unwrap();
-        let mut watcher = Client::from_stream(tls, Version::V5);
-        watcher.handshake(ConnectOptions::v5("watcher")).await;
-        watcher.subscribe("#", QoS::AtMostOnce).await;
-        let options = ConnectOptions::v5("press").will("sensors/press-7/will", "x", None);
-        let identity = pki.issue("press-7", &[]);
-        let mut press = log_in(&cluster.front, &pki, &identity, options.clone()).await;
-        let denied = press.publish_acked("sensors/press-8/a", b"").await;
-        assert_eq!(denied, ReasonCode::NotAuthorized);
-        match is_shard_reloaded {
-            true => cluster.shard(0).reload(&distrusting).await,
-            false => cluster.front.reload(&distrusting).await,
-        }
-        assert_eq!(press.wait_closed().await, Some(ReasonCode::NotAuthorized));
-        watcher.publish("end", b"", QoS::AtMostOnce).await;
-        assert_eq!(watcher.next_message().await.topic.as_str(), "end");
-        if is_shard_reloaded {
-            let refused = log_in(&cluster.front, &pki, &identity, options).await;
-            let code = refused.connack_reason();
-            assert_eq!(code, Some(ReasonCode::BadUserNameOrPassword));
-        }
-    }
-}

@@ -14,8 +14,6 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
 
-#[cfg(feature = "cluster")]
-use crate::common::TestCluster;
 use crate::common::client::message;
 use crate::common::{ConnectOptions, TestServer, config, eventually, password_config};
 
@@ -450,21 +448,3 @@ async fn cross_origin_upgrade_is_forbidden() {
     eventually("the refusal is counted", || refused() == 1).await;
 }
 
-#[cfg(feature = "cluster")]
-#[tokio::test]
-async fn websocket_works_through_a_front_end() {
-    let cluster = TestCluster::start(with_websocket(config()), 2).await;
-    let mut old = WebSocketClient::open(cluster.front.addr).await;
-    assert_eq!(
-        old.connect(ConnectOptions::v5("ws")).await,
-        ReasonCode::Success
-    );
-    old.ping().await;
-    let mut new = WebSocketClient::open(cluster.front.addr).await;
-    assert_eq!(
-        new.connect(ConnectOptions::v5("ws")).await,
-        ReasonCode::Success
-    );
-    assert!(matches!(old.next().await, Some(Packet::Disconnect(_))));
-    assert_eq!(old.close_code().await, 1000);
-}

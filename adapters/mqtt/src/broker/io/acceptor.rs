@@ -1,27 +1,19 @@
 //! The listening socket: a TCP port or a Unix domain socket. A shard accepts channels instead.
 
 use std::fs;
-#[cfg(feature = "cluster")]
-use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-#[cfg(feature = "cluster")]
-use std::sync::Arc;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tracing::warn;
 use weida_bridge::adapter::InheritedSocket;
-#[cfg(feature = "cluster")]
-use weida_bridge::cluster::{Channel, ServiceListener};
 use weida_net::configure_socket;
 
 use super::stream::Stream;
 use crate::broker::auth::ClientAddr;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::ShardEnd;
 use crate::config::Bind;
 
 /// Length of the kernel's accept queue.
@@ -33,17 +25,12 @@ pub(super) enum Acceptor {
     Tcp(TcpListener),
     /// The file is `None` for an inherited socket, which this process does not remove.
     Unix(UnixListener, Option<SocketFile>),
-    #[cfg(feature = "cluster")]
-    Shard(Arc<ShardEnd>, ServiceListener),
 }
 
 /// A new connection.
 #[derive(Debug)]
 pub(crate) enum Accepted {
     Client(Stream, ClientAddr),
-    /// A channel from a front end to this shard.
-    #[cfg(feature = "cluster")]
-    Channel(Arc<ShardEnd>, Channel),
 }
 
 impl Acceptor {
@@ -84,8 +71,6 @@ impl Acceptor {
                 let path = addr.as_pathname().ok_or(io::ErrorKind::InvalidInput)?;
                 Ok(Bind::Unix(path.into()))
             }
-            #[cfg(feature = "cluster")]
-            Self::Shard(..) => Err(io::ErrorKind::AddrNotAvailable.into()),
         }
     }
 
@@ -112,12 +97,6 @@ impl Acceptor {
                 };
                 Ok(Accepted::Client(Stream::Unix(socket), peer))
             }
-            #[cfg(feature = "cluster")]
-            Self::Shard(shard, channels) => match channels.recv().await {
-                Some(channel) => Ok(Accepted::Channel(Arc::clone(shard), channel)),
-                // The shard's next owner has replaced this one.
-                None => pending().await,
-            },
         }
     }
 }

@@ -37,8 +37,6 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
-#[cfg(feature = "cluster")]
-use weida_bridge::BoxFuture;
 
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
@@ -62,8 +60,6 @@ pub(crate) use idle::ServedConnection;
 use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
-#[cfg(feature = "cluster")]
-pub(crate) use pacing::PauseBudget;
 use stall::SubscriberProgress;
 pub(crate) use unacked::UnackedPublishes;
 
@@ -76,9 +72,6 @@ const MAX_CONTROL_BYTES: usize = 64 << 10;
 const MAX_BACKLOG_BYTES: usize = 2 << 20;
 /// Reading pauses while this many acknowledgements are waiting for a store commit.
 const MAX_DEFERRED_ACKS: usize = 1024;
-/// Reading pauses while this many SUBACKs are waiting for other shards of a cluster.
-#[cfg(feature = "cluster")]
-const MAX_UNREGISTERED: usize = 64;
 /// Polling interval while the shared memory budget blocks this connection.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an acknowledgement may be withheld before the connection is closed. A client resends
@@ -113,9 +106,6 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     blocked_acks: VecDeque<BlockedAck>,
     /// Acknowledgements that wait for a store commit, in sending order.
     deferred_acks: VecDeque<(JournalToken, Packet)>,
-    /// SUBACKs that wait for other shards of a cluster, in sending order.
-    #[cfg(feature = "cluster")]
-    unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
     reauth: Option<Box<reauth::PendingChallenge>>,
@@ -143,10 +133,6 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     is_input_drained: bool,
     /// When an acknowledgement was first withheld on this connection.
     withheld_since: Option<Instant>,
-    /// Whether another shard could not store a publish of this MQTT 3.1.1 client. Its later QoS 1
-    /// and 2 publishes must not overtake that one, so the client has to resend them too.
-    #[cfg(feature = "cluster")]
-    must_resend: bool,
     /// When writes to the socket started to block.
     stalled_since: Option<Instant>,
     progress: SubscriberProgress,
@@ -189,14 +175,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         mut self,
         will: Option<Publish>,
     ) -> ReleasedConnection<I::PublishHandler> {
-        // The client's front end may have failed unnoticed. A paused connection may not read the
-        // error, and neither a forced resend nor a shard that moves can wait for it.
-        #[cfg(feature = "cluster")]
-        if (self.server.router.remote()).is_some_and(|remote| {
-            self.is_paused() || self.must_resend || remote.peers().is_stopping()
-        }) {
-            self.client_handle.mark_silent();
-        }
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
             self.session.persister().save_will(None);
@@ -269,8 +247,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             self.outgoing.settle();
             self.acknowledge()?;
-            #[cfg(feature = "cluster")]
-            self.send_registered(cx)?;
             self.send_deferred_acks(cx)?;
             if self.final_input.is_none() {
                 self.encode_outgoing(cx)?;
@@ -336,20 +312,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                         ReasonCode::MalformedPacket,
                     ));
                 }
-                // A front end reports the loss of its client as the end of the stream. After an
-                // error, the client may long have reconnected through another gateway.
-                #[cfg(feature = "cluster")]
-                Poll::Ready(Err(_)) => {
-                    self.client_handle.mark_silent();
-                    return Err(CloseReason::LOST);
-                }
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
                 Poll::Ready(_) => return Err(CloseReason::LOST),
-            }
-            // Input that has waited may be older than the loss of the client's front end.
-            #[cfg(feature = "cluster")]
-            if _was_drained {
-                self.client_handle.confirm_alive(&self.server.router);
             }
         }
         self.has_buffered_input = true;
@@ -482,10 +446,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Returns whether reading is paused. Each condition clears, or ends in a timeout, without
     /// further input from the client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
-        #[cfg(feature = "cluster")]
-        if self.unregistered.len() >= MAX_UNREGISTERED {
-            return true;
-        }
         self.is_over_budget
             || self.write.control_bytes() > MAX_CONTROL_BYTES
             || self.handler.is_full()

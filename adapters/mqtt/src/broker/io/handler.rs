@@ -11,8 +11,6 @@ use std::task::Context;
 use tokio::time::Instant;
 
 use super::acks::{PublishRejection, PublishVerdict};
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::Forwarded;
 use crate::broker::session::ConnectionHandle;
 use crate::codec::Publish;
 use crate::metrics::{CloseCause, PublishResult};
@@ -80,10 +78,6 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// QoS 0 has no serial number and no results.
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult;
 
-    /// Waits for a publish of `bytes` bytes that went to other shards of a cluster. This later
-    /// reports one result for `serial`, like a route.
-    #[cfg(feature = "cluster")]
-    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Forwarded);
 
     /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
     /// the number of those routes; each reports a result for `serial`.

@@ -33,8 +33,6 @@ use super::rejection::{ConnectRejection, LoggedProperties};
 use super::stream::Stream;
 use super::write::WriteBuffer;
 use crate::broker::auth::ClientAddr;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::RelayHandshake;
 use crate::broker::session::DisconnectRequest;
 use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
 use crate::metrics::{CloseCause, RejectionCause};
@@ -105,8 +103,6 @@ pub(crate) struct Handshake<'a, I> {
     pub(crate) tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
-    #[cfg(feature = "cluster")]
-    pub(crate) relay: RelayHandshake,
 }
 
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
@@ -123,8 +119,6 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             remote: None,
             tls: None,
             scram_user: None,
-            #[cfg(feature = "cluster")]
-            relay: RelayHandshake::default(),
         }
     }
 

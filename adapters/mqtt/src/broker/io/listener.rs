@@ -9,8 +9,6 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-#[cfg(feature = "cluster")]
-use tracing::Instrument;
 use tracing::{debug, field, info, info_span, warn};
 use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
@@ -19,8 +17,6 @@ use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
 use super::handshake::serve_connection;
 use super::listener_state::ListenerState;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{ListenerRole, relay_connection, serve_channel};
 use crate::config::Bind;
 use crate::error::RunError;
 
@@ -47,13 +43,6 @@ impl BoundSocket {
         server: &ServerContext<I>,
         inherited: impl FnOnce() -> Option<InheritedSocket>,
     ) -> Result<Self, ComponentError> {
-        #[cfg(feature = "cluster")]
-        if let ListenerRole::Shard(shard) = &server.role {
-            return Ok(Self {
-                acceptor: Acceptor::Shard(Arc::clone(shard), shard.listen()),
-                addr: None,
-            });
-        }
         let config = &server.config;
         let acceptor = match inherited() {
             Some(socket) => Acceptor::inherited(socket),
@@ -169,8 +158,6 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
                     state.current(),
                     accepted,
                     &stop,
-                    #[cfg(feature = "cluster")]
-                    drain,
                 ),
                 Some(Err(source)) => {
                     let server = state.current();
@@ -230,30 +217,17 @@ pub(crate) fn spawn<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     accepted: Accepted,
     stop: &CancellationToken,
-    #[cfg(feature = "cluster")] drain: Duration,
 ) {
     // Behind a load balancer or a front end, the handshake records the client's address.
     let addr = match accepted {
         Accepted::Client(_, remote) => (!server.is_proxy(remote)).then(|| field::display(remote)),
-        #[cfg(feature = "cluster")]
-        _ => None,
     };
     let span = info_span!("connection", listener = %server.name, addr);
     let stop = stop.clone();
     match accepted {
         Accepted::Client(stream, remote) => {
             server.metrics.accepted.add(1);
-            #[cfg(feature = "cluster")]
-            if let ListenerRole::FrontEnd(front_end) = server.role.clone() {
-                let connection = relay_connection(server, front_end, stream, remote, stop, drain);
-                connections.spawn(connection.instrument(span));
-                return;
-            }
             connections.spawn(serve_connection(server, stream, remote, stop, span));
-        }
-        #[cfg(feature = "cluster")]
-        Accepted::Channel(shard, channel) => {
-            connections.spawn(serve_channel(server, shard, channel, stop, span).in_current_span());
         }
     }
 }

@@ -26,20 +26,12 @@ mod write;
 
 pub(crate) use acks::{PublishRejection, PublishVerdict};
 pub(crate) use close::close;
-#[cfg(feature = "cluster")]
-pub(crate) use connection::PauseBudget;
 pub(crate) use context::{ServerContext, server_limits};
 pub(crate) use handler::{ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory};
 pub(crate) use listener::{AcceptLoop, BoundSocket};
 pub(crate) use listener_state::ListenerState;
 pub(crate) use read::ReadBuffer;
 pub(crate) use reauthorize::{reauthorize_retained, reauthorize_sessions};
-#[cfg(feature = "cluster")]
-pub(super) use rejection::ConnectRejection;
 pub(crate) use restore::restore;
-#[cfg(feature = "cluster")]
-pub(crate) use stream::Stream;
 pub(crate) use tenant::{PublishFinisher, TenantShare};
 pub(crate) use write::WriteBuffer;
-#[cfg(all(test, feature = "cluster"))]
-pub(crate) use {acceptor::Accepted, listener::spawn as spawn_connection};

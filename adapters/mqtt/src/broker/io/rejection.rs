@@ -31,12 +31,6 @@ impl ConnectRejection {
         Self::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
     pub(super) const STORE_UNAVAILABLE: Self =
         Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal);
-    #[cfg(feature = "cluster")]
-    pub(crate) const SHARD_UNAVAILABLE: Self = Self {
-        detail: Some("no gateway serves the client's shard; see `cluster status`"),
-        label: "shard_unavailable",
-        ..Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal)
-    };
 
     pub(crate) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
         Self {

@@ -42,20 +42,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         ownerless,
         shared_queues,
         mut retained,
-        #[cfg(feature = "cluster")]
-        links,
-        #[cfg(feature = "cluster")]
-        forwards,
-        #[cfg(feature = "cluster")]
-        births,
     } = loaded;
-    #[cfg(feature = "cluster")]
-    if let Some(remote) = servers.first().and_then(|server| server.router.remote()) {
-        let versions = retained.values().flatten().map(|(it, _)| it.version());
-        remote.peers().observe(versions.max().unwrap_or_default());
-        remote.peers().restore(links, forwards);
-        remote.peers().restore_births(births);
-    }
     if let Some(server) = servers.first() {
         let foreign = sessions.extract_if(.., |session| !server.role.owns(&session.row.client_id));
         for session in foreign.chain(brokers) {
@@ -222,11 +209,6 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             session.inbound_qos2().restore(&stored.received);
         }
         let owner = ConnectionHandle::new(Arc::new(session), &info);
-        #[cfg(feature = "cluster")]
-        if let Some(will) = &stored.will {
-            // A will from before the cluster had shards has no version.
-            (owner.silent_at).get_or_init(|| will.alive_at.unwrap_or_else(|| self.router.clock()));
-        }
         if row.left_at.is_none() && self.sessions.stores_all_wills {
             self.sessions.interrupted.lock().push(Arc::clone(&owner));
         }

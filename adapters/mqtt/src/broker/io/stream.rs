@@ -9,8 +9,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
-#[cfg(feature = "cluster")]
-use weida_bridge::cluster::Channel;
 use weida_net::WebSocket;
 
 /// A byte stream to a client.
@@ -21,9 +19,6 @@ pub(crate) enum Stream {
     Tls(Box<TlsStream<PrefixedStream>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
-    /// The channel from the front end that has the client's socket.
-    #[cfg(feature = "cluster")]
-    Relayed(Channel),
 }
 
 impl Stream {
@@ -54,8 +49,6 @@ impl AsyncRead for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_read(cx, buf),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_read(cx, buf),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_read(cx, buf),
-            #[cfg(feature = "cluster")]
-            Self::Relayed(channel) => Pin::new(channel).poll_read(cx, buf),
         }
     }
 }
@@ -71,8 +64,6 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_write(cx, bytes),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_write(cx, bytes),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_write(cx, bytes),
-            #[cfg(feature = "cluster")]
-            Self::Relayed(channel) => Pin::new(channel).poll_write(cx, bytes),
         }
     }
 
@@ -82,8 +73,6 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_flush(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_flush(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_flush(cx),
-            #[cfg(feature = "cluster")]
-            Self::Relayed(channel) => Pin::new(channel).poll_flush(cx),
         }
     }
 
@@ -93,8 +82,6 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_shutdown(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_shutdown(cx),
-            #[cfg(feature = "cluster")]
-            Self::Relayed(channel) => Pin::new(channel).poll_shutdown(cx),
         }
     }
 }

@@ -12,8 +12,6 @@ use weida_net::CertificateRejected;
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
 use super::listener_state::ListenerState;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, WillMark};
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
@@ -68,21 +66,6 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !server.mqtt().routes_only;
     let (retained, login) = (server.router.retained(), owner.login());
-    #[cfg(feature = "cluster")]
-    let (silent_at, id) = (
-        owner.silent_at.get().copied(),
-        &owner.session().key().client_id,
-    );
-    #[cfg(feature = "cluster")]
-    let mark =
-        (silent_at.filter(|_| !retains)).map(|at| WillMark::new(&will.payload, id, at, true));
-    #[cfg(feature = "cluster")]
-    if (retains && !retained.place_will(&message, id, silent_at))
-        || (server.router.remote())
-            .is_some_and(|remote| !remote.admits(will.topic.as_bytes(), mark))
-    {
-        return count_result(PublishResult::NoSubscriber);
-    }
     if retains
         && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, Some(&login), now)
     {
@@ -97,14 +80,6 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     if !server.mqtt().routes_only {
         let publication = PublishContext {
             origin: Some(owner.session().number()),
-            #[cfg(feature = "cluster")]
-            forward: ForwardOptions {
-                is_retained: retains,
-                is_will: true,
-                mark,
-                publisher: retains.then_some(&login),
-                ..ForwardOptions::default()
-            },
             ..PublishContext::default()
         };
         let topic = will.topic.as_bytes();

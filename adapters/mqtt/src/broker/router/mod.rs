@@ -19,8 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-#[cfg(feature = "cluster")]
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -36,15 +34,11 @@ pub(crate) use settlement::{
     Settlement, SettlementStatus,
 };
 use shared::Dispatch;
-#[cfg(feature = "cluster")]
-pub(super) use shared::ShareState;
 pub(super) use shared::SharedSubscriptions;
 pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, Forwarded, RemoteGroup};
 use crate::broker::session::{
     BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
 };
@@ -87,9 +81,6 @@ pub(crate) struct Router {
     pub(super) shares: SharedSubscriptions,
     pub(super) retained: RetainedMessages,
     waiting_sinks: WaitingSinks,
-    /// Set in a cluster with several shards.
-    #[cfg(feature = "cluster")]
-    pub(super) remote: Option<RemoteGroup>,
 }
 
 /// The context of one call of [`Router::publish`].
@@ -108,8 +99,6 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) wakes: Option<&'a mut WakeList>,
     /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
     pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
-    #[cfg(feature = "cluster")]
-    pub(crate) forward: ForwardOptions<'a>,
 }
 
 /// A subscriber whose queue is more than half full, although it has kept up so far.
@@ -149,21 +138,11 @@ pub(crate) struct FanOutResult {
     pub(crate) congested: bool,
     /// Commits when all copies are persisted.
     pub(crate) commit: JournalToken,
-    /// The result on other shards, unless a tracker reports it.
-    #[cfg(feature = "cluster")]
-    pub(crate) forwarded: Option<Forwarded>,
-    /// The shared subscriptions that another shard has selected, and that have no members here.
-    #[cfg(feature = "cluster")]
-    pub(crate) missed_shares: Vec<Bytes>,
 }
 
 impl FanOutResult {
     /// Returns whether a result from other shards is to follow.
     pub(crate) const fn is_forwarded(&self) -> bool {
-        #[cfg(feature = "cluster")]
-        if self.forwarded.is_some() {
-            return true;
-        }
         false
     }
 }
@@ -176,8 +155,6 @@ impl Router {
             shares: SharedSubscriptions::new(shares),
             retained,
             waiting_sinks: WaitingSinks::default(),
-            #[cfg(feature = "cluster")]
-            remote: None,
         }
     }
 
@@ -194,12 +171,6 @@ impl Router {
     /// Returns whether any subscription can match a topic that starts with `prefix`, which is
     /// empty or ends with `/`.
     pub(crate) fn has_subscribers_below(&self, prefix: &[u8]) -> bool {
-        #[cfg(feature = "cluster")]
-        if let Some(remote) = &self.remote
-            && remote.has_subscribers_below(prefix)
-        {
-            return true;
-        }
         self.trie.load().matches_below(prefix) || self.shares.trie().matches_below(prefix)
     }
 
@@ -222,10 +193,6 @@ impl Router {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
-            #[cfg(feature = "cluster")]
-            if joined == Ok(true) {
-                self.count(filter.as_bytes(), true, 1);
-            }
             self.waiting_sinks.notify();
             return joined;
         }
@@ -233,20 +200,11 @@ impl Router {
         let mut trie = Trie::clone(&self.trie.load());
         let full = trie.len() + self.shares.len() >= max_total;
         let number = subscription.session.number();
-        #[cfg(feature = "cluster")]
-        let is_durable = subscription.is_durable();
         let old = trie.insert(filter.as_bytes(), number, subscription);
         if full && old.is_none() {
             return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
-        #[cfg(feature = "cluster")]
-        {
-            self.count(filter.as_bytes(), is_durable, 1);
-            if let Some(old) = &old {
-                self.count(filter.as_bytes(), old.is_durable(), -1);
-            }
-        }
         self.waiting_sinks.notify();
         Ok(old.is_none())
     }
@@ -264,19 +222,12 @@ impl Router {
             if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
             } else if let Some(_removed) = trie.remove(filter, session.number()) {
-                #[cfg(feature = "cluster")]
-                self.count(filter, _removed.is_durable(), -1);
             }
         }
         self.trie.store(Arc::new(trie));
         for filter in shared {
-            #[cfg(feature = "cluster")]
-            let keeps_queue = self.may_have_remote_members(filter);
-            #[cfg(not(feature = "cluster"))]
             let keeps_queue = false;
             if self.shares.leave(filter, session, keeps_queue) {
-                #[cfg(feature = "cluster")]
-                self.count(filter, true, -1);
             }
         }
         self.waiting_sinks.notify();
@@ -330,10 +281,6 @@ impl Router {
 
     /// Returns whether other shards have subscribers. Their number is unknown.
     fn has_remote_subscribers(&self) -> bool {
-        #[cfg(feature = "cluster")]
-        if let Some(remote) = &self.remote {
-            return remote.has_subscribers();
-        }
         false
     }
 
@@ -373,12 +320,6 @@ impl Router {
             result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
-        #[cfg(feature = "cluster")]
-        if let Some(remote) = &self.remote
-            && !fan_out.distribute(topic, remote, &shares, first_table.is_some())
-        {
-            return fan_out.result;
-        }
         if shares.len() > 0 && !self.is_sharded() {
             shares.visit(topic, |groups| {
                 groups

@@ -14,8 +14,6 @@ use tokio::time::Instant;
 
 use super::Message;
 use crate::broker::auth::ClientLogin;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{Peers, RetainedVersions};
 use crate::broker::quota::Quota;
 use crate::broker::session::{Journal, JournalToken, RetainedChange, StoreHealth};
 use crate::codec::{TopicFilter, TopicName};
@@ -51,9 +49,6 @@ pub(in crate::broker) struct Index {
     expiries: BTreeSet<(Instant, TopicName)>,
     /// Hashes of the topics whose deletion a route has forwarded, oldest first.
     deletions: VecDeque<u64>,
-    /// Set if other shards of a cluster have the same messages.
-    #[cfg(feature = "cluster")]
-    pub(in crate::broker) versions: Option<RetainedVersions>,
     hasher: RandomState,
 }
 
@@ -108,20 +103,11 @@ pub(crate) enum WalkStatus {
 impl Index {
     /// Returns whether other shards of a cluster have the same messages.
     const fn is_shared(&self) -> bool {
-        #[cfg(feature = "cluster")]
-        if self.versions.is_some() {
-            return true;
-        }
         false
     }
 
     /// Returns the entry that remains of a deletion, or of a message that is removed.
     fn tombstone(&self, _message: &Message) -> Option<RetainedEntry> {
-        #[cfg(feature = "cluster")]
-        let message = self
-            .is_shared()
-            .then(|| RetainedVersions::tombstone(_message));
-        #[cfg(not(feature = "cluster"))]
         let message = None.filter(|_| self.is_shared());
         message.map(|message| RetainedEntry {
             message,
@@ -147,11 +133,6 @@ impl RetainedMessages {
         }
     }
 
-    /// Gives each change a version, so that all shards keep the same one of concurrent changes.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn share_with(&mut self, peers: Arc<Peers>) {
-        self.index.get_mut().versions = Some(RetainedVersions::new(peers));
-    }
 
     /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
     /// their number. `is_revoked` runs without the lock.
@@ -224,13 +205,6 @@ impl RetainedMessages {
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
-        #[cfg(feature = "cluster")]
-        if let Some(versions) = &index.versions {
-            let current = index.messages.get(message.topic());
-            if !versions.admits(message, current.map(|entry| &*entry.message)) {
-                return Ok(JournalToken::COMMITTED);
-            }
-        }
         let entry = match message.publish().payload.is_empty() {
             true => index.tombstone(message),
             false => Some(RetainedEntry {
@@ -396,17 +370,6 @@ impl RetainedMessages {
         }
         let metrics = &self.metrics;
         let replaces = old.is_some();
-        #[cfg(feature = "cluster")]
-        if let Some(versions) = &mut index.versions {
-            for forgotten in versions.record(old.as_ref(), new.as_ref()) {
-                let topic = forgotten.topic();
-                let current = index.messages.get(topic);
-                if current.is_some_and(|entry| Arc::ptr_eq(&entry.message, &forgotten)) {
-                    index.messages.remove(topic);
-                    self.persist(topic, None, true);
-                }
-            }
-        }
         let is_live = |message: &Arc<Message>| !message.publish().payload.is_empty();
         if let Some(message) = old.filter(is_live) {
             metrics.retained_messages.sub(1);

@@ -17,8 +17,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::SinkWaker;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::ForwardResult;
 
 /// How long a slow subscriber may keep a message in flight.
 pub(crate) const OVERDUE_AFTER: Duration = Duration::from_secs(2);
@@ -39,9 +37,6 @@ const STORED: u64 = 1 << 60;
 const FULL: u64 = 1 << 61;
 const UNCONFIRMED: u64 = 1 << 62;
 
-/// The session of another shard has that shard's number plus one from this bit on.
-#[cfg(feature = "cluster")]
-const SHARD_SHIFT: u32 = 48;
 
 /// The receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -187,11 +182,6 @@ impl Settlement {
         SettlementStatus(self.state.load(Ordering::Acquire))
     }
 
-    /// Returns the sessions whose tickets became overdue.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn overdue_sessions(&self) -> Vec<u64> {
-        self.overdue.lock().clone()
-    }
 
     /// Returns whether another shard may not have stored its copies yet, or applies backpressure.
     pub(crate) fn awaits_shards(&self) -> bool {
@@ -302,8 +292,6 @@ enum TicketResult {
     Sent,
     Rejected,
     Lost,
-    #[cfg(feature = "cluster")]
-    Forwarded(ForwardResult),
 }
 
 impl DeliveryTicket {
@@ -356,17 +344,6 @@ impl Drop for DeliveryTicket {
             TicketResult::Sent => SENT,
             TicketResult::Rejected => REJECTED,
             TicketResult::Lost => LOST,
-            #[cfg(feature = "cluster")]
-            TicketResult::Forwarded(result) => match result {
-                ForwardResult::NoSubscriber => 0,
-                ForwardResult::Rejected => REJECTED,
-                ForwardResult::Full => FULL,
-                ForwardResult::Lost => LOST,
-                ForwardResult::Sent => SENT,
-                ForwardResult::Delivered => ACKED,
-                ForwardResult::Stored => STORED | ACKED,
-                ForwardResult::Unknown => UNCONFIRMED,
-            },
         };
         let counts = if self.overdue { OPEN } else { OPEN + AWAITED };
         let Settlement { state, waker, .. } = &*self.settlement;
@@ -381,51 +358,7 @@ impl Drop for DeliveryTicket {
     }
 }
 
-#[cfg(feature = "cluster")]
-impl FanOutTracker<'_> {
-    /// Gives no copy to these sessions, which have one from an earlier attempt.
-    pub(crate) fn skip(&mut self, sessions: Vec<u64>) {
-        self.skipped = sessions;
-    }
 
-    /// Returns the sessions of another shard that have a copy from an earlier attempt.
-    pub(crate) fn skipped_on(&self, shard: usize) -> Vec<u64> {
-        let (tag, skipped) = (shard as u64 + 1, self.skipped.iter());
-        let skipped = skipped.filter(|number| *number >> SHARD_SHIFT == tag);
-        skipped
-            .map(|number| number - (tag << SHARD_SHIFT))
-            .collect()
-    }
-
-    /// Returns the ticket for the copies on another shard. `is_shared` is whether one of them is for
-    /// a shared subscription.
-    pub(crate) fn forwarding(&self, is_shared: bool) -> DeliveryTicket {
-        let flags = if is_shared { SHARED } else { 0 };
-        let mut ticket = self.ticket(None, true, flags | FORWARDED);
-        ticket.settlement.shards.fetch_add(1, Ordering::AcqRel);
-        ticket.result = TicketResult::Forwarded(ForwardResult::Unknown);
-        ticket.holds_route = true;
-        ticket
-    }
-}
-
-#[cfg(feature = "cluster")]
-impl DeliveryTicket {
-    /// Reports the result of the copies on another shard.
-    pub(crate) fn forwarded(mut self, result: ForwardResult) {
-        self.result = TicketResult::Forwarded(result);
-    }
-
-    /// Stops the route from waiting for another shard. A retry gives no copy to its `stalled`
-    /// sessions.
-    pub(crate) fn into_overdue_on(mut self, shard: usize, stalled: Vec<u64>) -> Option<Self> {
-        let tag = (shard as u64 + 1) << SHARD_SHIFT;
-        let stalled = stalled.into_iter().map(|session| tag + session);
-        self.settlement.overdue.lock().extend(stalled);
-        self.release_route();
-        self.into_overdue()
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -15,8 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-#[cfg(feature = "cluster")]
-pub(crate) use group::ShareState;
 pub(crate) use group::{Dispatch, ShareGroup};
 use queue::ShareQueue;
 
@@ -56,10 +54,6 @@ impl StoredQueues {
         Self(queues)
     }
 
-    #[cfg(feature = "cluster")]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 
     /// Deletes the queues from the store.
     pub(crate) fn delete(self, journal: &dyn Journal) {

@@ -14,20 +14,9 @@ pub(crate) struct SinkWaker {
     retry: AtomicBool,
     /// Whether the sink is listed in [`WaitingSinks::waiting`].
     waiting: AtomicBool,
-    /// Whether it stands for the sinks on another shard of a cluster.
-    #[cfg(feature = "cluster")]
-    is_remote: bool,
 }
 
 impl SinkWaker {
-    /// Creates the waker for the sinks on another shard.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn remote() -> Self {
-        Self {
-            is_remote: true,
-            ..Self::default()
-        }
-    }
 
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
@@ -83,12 +72,6 @@ impl WaitingSinks {
         self.notify_if(|_| true);
     }
 
-    /// Reports a change on another shard. That shard tells all others itself, and passing it on
-    /// would make two shards notify each other forever.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn notify_routes(&self) {
-        self.notify_if(|sink| !sink.is_remote);
-    }
 
     fn notify_if(&self, is_affected: impl Fn(&SinkWaker) -> bool) {
         let mut waiting = self.waiting.lock();

@@ -36,9 +36,6 @@ pub(crate) struct ConnectionHandle {
     /// If the connection was lost with a gateway, the last version of a retained message that is
     /// known to be earlier.
     pub(crate) silent_at: OnceLock<u64>,
-    /// In a cluster, the connection's will.
-    #[cfg(feature = "cluster")]
-    pub(crate) will: parking_lot::Mutex<Option<Box<crate::broker::cluster::LiveWill>>>,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -89,8 +86,6 @@ impl ConnectionHandle {
             in_flight: AtomicUsize::new(0),
             ended_itself: AtomicBool::new(false),
             silent_at: OnceLock::new(),
-            #[cfg(feature = "cluster")]
-            will: parking_lot::Mutex::default(),
         });
         handle.session.attach(&handle);
         handle
@@ -103,8 +98,6 @@ impl ConnectionHandle {
     /// In a cluster, returns the last version that is known to precede the will.
     pub(crate) fn will_version(&self) -> Option<u64> {
         let version = self.silent_at.get().copied();
-        #[cfg(feature = "cluster")]
-        let version = version.or_else(|| Some(self.will.lock().as_ref()?.alive_at));
         version
     }
 
@@ -193,13 +186,6 @@ impl ConnectionHandle {
         self.session.waker().wake();
     }
 
-    /// Asks the driver to stop reading, and to close the connection as at shutdown once it has
-    /// acknowledged what it has read.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn drain(&self) {
-        self.is_draining.store(true, Ordering::Relaxed);
-        self.session.waker().wake();
-    }
 
     pub(crate) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)

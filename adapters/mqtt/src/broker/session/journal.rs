@@ -11,8 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-#[cfg(feature = "cluster")]
-use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
@@ -21,8 +19,6 @@ use super::MessageCopy;
 use crate::broker::auth::ClientLogin;
 use crate::broker::router::{ContentLocation, Message, Subscription};
 use crate::broker::store::keys::{QueueId, StoredKey};
-#[cfg(feature = "cluster")]
-use crate::broker::store::rows::LinkRow;
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 
 /// A will, and in a cluster the last version that is known to precede it.
@@ -79,27 +75,9 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         JournalToken::COMMITTED
     }
 
-    /// Returns the current size limit of the store in bytes.
-    #[cfg(feature = "cluster")]
-    fn max_bytes(&self) -> u64 {
-        u64::MAX
-    }
 
-    /// Saves the last sequence numbers of the messages to and from another shard.
-    #[cfg(feature = "cluster")]
-    fn save_link(&self, _shard: usize, _: LinkRow) -> JournalToken {
-        JournalToken::COMMITTED
-    }
 
-    /// Saves the version and the client of the last birth message for a will, or deletes them.
-    #[cfg(feature = "cluster")]
-    fn save_birth(&self, _will: &[u8; 16], _: Option<(u64, u64)>) {}
 
-    /// Saves a message for another shard, or deletes it for `None`. A deletion may be delayed.
-    #[cfg(feature = "cluster")]
-    fn save_forward(&self, _shard: usize, _sequence: u64, _: Option<Bytes>) -> JournalToken {
-        JournalToken::COMMITTED
-    }
 
     /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.
     ///

@@ -52,15 +52,6 @@ pub(crate) struct LoadedState {
     pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
-    /// The last sequence numbers to and from other shards, by key.
-    #[cfg(feature = "cluster")]
-    pub(crate) links: Vec<(Bytes, super::rows::LinkRow)>,
-    /// The messages for other shards, by key.
-    #[cfg(feature = "cluster")]
-    pub(crate) forwards: Vec<(Bytes, Bytes)>,
-    /// The version and the client of each birth message, by key.
-    #[cfg(feature = "cluster")]
-    pub(crate) births: Vec<(Bytes, (u64, u64))>,
 }
 
 /// A retained message, and the client that published it.
@@ -186,12 +177,6 @@ impl LoadedStore {
             scanner.batch.push(Write::Delete(keys::body(*id)));
         }
         let retained = scanner.retained(&clock).await?;
-        #[cfg(feature = "cluster")]
-        let (links, forwards, births) = (
-            scanner.table(Table::Link).await?,
-            scanner.table(Table::Forward).await?,
-            scanner.table(Table::Birth).await?,
-        );
         if deletes_orphans {
             scanner.write_cleanup().await?;
         }
@@ -213,12 +198,6 @@ impl LoadedStore {
                 ownerless,
                 shared_queues,
                 retained,
-                #[cfg(feature = "cluster")]
-                links,
-                #[cfg(feature = "cluster")]
-                forwards,
-                #[cfg(feature = "cluster")]
-                births,
             },
         })
     }

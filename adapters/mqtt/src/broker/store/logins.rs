@@ -1,12 +1,8 @@
 //! Converts between the login of a client and its fields in a row.
 
 use std::borrow::Cow;
-#[cfg(feature = "cluster")]
-use std::sync::Arc;
 
 use weida_bridge::Principal;
-#[cfg(feature = "cluster")]
-use weida_bridge::SessionRef;
 use weida_bridge::access::auth::Identity;
 
 use super::rows::PublisherRow;
@@ -28,27 +24,6 @@ impl<'a> PublisherRow<'a> {
         }
     }
 
-    /// Returns the login, or `None` if the principal is invalid.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn login(&self) -> Option<ClientLogin> {
-        let identity = identity(
-            &self.principal,
-            &self.also,
-            self.user.as_deref(),
-            &self.claims,
-        )?;
-        let session_ref = Arc::new(SessionRef {
-            adapter: "mqtt",
-            listener: (*self.listener).into(),
-            principal: Some(identity.principal().clone()),
-            client_id: (*self.client_id).into(),
-            address: None,
-        });
-        Some(ClientLogin {
-            identity,
-            session_ref,
-        })
-    }
 }
 
 /// Rebuilds an identity from the fields of a row.

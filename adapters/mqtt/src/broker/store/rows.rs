@@ -42,21 +42,6 @@ pub fn millis(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The positions of the link to another shard.
-#[cfg(feature = "cluster")]
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LinkRow(
-    /// The sequence number of the last message to that shard.
-    pub(crate) u64,
-    /// The sequence number of the last exactly-once message from that shard.
-    pub(crate) u64,
-    /// The generation of that message.
-    #[serde(default)]
-    pub(crate) u64,
-    /// The series of the messages to that shard, and that of the messages from it.
-    #[serde(default)]
-    pub(crate) (u64, u64),
-);
 
 /// A session.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

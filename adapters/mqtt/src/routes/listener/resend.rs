@@ -25,9 +25,6 @@ use crate::routes::topic::MQTT;
 /// Delay before another attempt at a route that is full or paused.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The longest pause between two corrections of a topic that keeps changing.
-#[cfg(feature = "cluster")]
-const MAX_CORRECTION_DELAY: Duration = Duration::from_secs(60);
 
 /// The versions of the values that a shard of a cluster has resent.
 type Versions = HashMap<TopicName, u64>;
@@ -94,12 +91,6 @@ impl Resender {
     async fn run(self, mut requests: ResyncRequests) {
         let mut resent = Versions::new();
         loop {
-            #[cfg(feature = "cluster")]
-            tokio::select! {
-                () = requests.next() => {}
-                () = self.correct(&mut resent), if !resent.is_empty() => continue,
-            }
-            #[cfg(not(feature = "cluster"))]
             requests.next().await;
             let filters = &self.source.config.filters;
             for (index, filter) in filters.iter().enumerate() {
@@ -110,26 +101,6 @@ impl Resender {
         }
     }
 
-    /// Resends the topics whose `resent` value was outdated, until none is.
-    ///
-    /// A change on another shard reaches the route and this shard's retained messages on different
-    /// channels, so an older value may have been resent after it. This method is cancel safe.
-    #[cfg(feature = "cluster")]
-    async fn correct(&self, resent: &mut Versions) {
-        let mut delay = RETRY_DELAY;
-        while !resent.is_empty() {
-            let (changed, mut again) = (self.router.changed_topics(resent).await, Versions::new());
-            sleep(delay).await;
-            for topic in changed {
-                if let Ok(filter) = TopicFilter::parse(topic.as_str()) {
-                    let mut cursor = RetainedCursor::new(&filter);
-                    cursor.has_tombstones = true;
-                    self.resend(&filter, cursor, &[], &mut again).await;
-                }
-            }
-            (*resent, delay) = (again, MAX_CORRECTION_DELAY.min(2 * delay));
-        }
-    }
 
     /// Sends the messages that match `filter` and none of the `earlier` filters, in batches.
     async fn resend(

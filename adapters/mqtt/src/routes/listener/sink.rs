@@ -34,8 +34,6 @@ use weida_bridge::{
 
 use self::copies::CopySummary;
 use crate::broker::GroupHandle;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{ForwardOptions, first_reply};
 use crate::broker::router::{
     FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, RetainedQuotaExceeded,
     Settlement, SettlementStatus, SinkWaker, seconds_left,
@@ -86,9 +84,6 @@ pub(crate) struct Egress {
     /// Topics without a subscriber in this round of polling. Later messages on them are not
     /// published either, so that they do not overtake.
     unroutable: HashMap<TopicName, Option<Reason>>,
-    /// Distinguishes this route's ordering keys from those of others on the way to another shard.
-    #[cfg(feature = "cluster")]
-    key_salt: u64,
     /// The version of the router's `WaitingSinks` before the current batch.
     demand_version: u64,
     has_consumers: Option<bool>,
@@ -173,8 +168,6 @@ impl Egress {
             requests: FuturesUnordered::new(),
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
-            #[cfg(feature = "cluster")]
-            key_salt: rand::random(),
             demand_version: 0,
             has_consumers: None,
             warned_at: None,
@@ -520,13 +513,6 @@ impl Egress {
         let publication = PublishContext {
             tracker: Some(&tracker),
             wakes: Some(wakes),
-            #[cfg(feature = "cluster")]
-            forward: ForwardOptions {
-                is_retained: retained,
-                is_at_most_once: !reliable && !route.is_request,
-                order_key: reliable.then_some(delivery.key ^ self.key_salt),
-                ..ForwardOptions::default()
-            },
             ..PublishContext::default()
         };
         let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
@@ -696,9 +682,6 @@ impl Egress {
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
             return self.sink.fail(id, outcome, reason);
         }
-        #[cfg(feature = "cluster")]
-        let reply = first_reply(local, delivered.forwarded);
-        #[cfg(not(feature = "cluster"))]
         let reply = async { Some(local?.reply().await) };
         self.requests.push(Box::pin(async move {
             let outcome = match timeout_at(deadline, reply).await {

@@ -18,8 +18,6 @@ use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic}
 use self::route_input::{ClientMessage, RouteInput};
 use super::events;
 use super::settle::publish_rejection;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::{Forwarded, ForwardedPublishes};
 use crate::broker::io::{
     ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,
     PublishVerdict,
@@ -150,8 +148,6 @@ struct RouteInputs {
     busy: Vec<RouteInput>,
     /// By route index.
     idle: FxHashMap<usize, RouteInput>,
-    #[cfg(feature = "cluster")]
-    forwarded: ForwardedPublishes,
     /// Results of publishes that were decided without waiting for a route.
     ready: Vec<(u64, PublishVerdict)>,
     /// The first route to which the client sent a publish that needs an acknowledgement.
@@ -339,11 +335,6 @@ impl PublishHandler for SessionIngress {
         result
     }
 
-    #[cfg(feature = "cluster")]
-    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Forwarded) {
-        let inputs = self.inputs.get_or_insert_default();
-        inputs.forwarded.push(serial, bytes, forwarded);
-    }
 
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
         let mut routes = 0;
@@ -367,8 +358,6 @@ impl PublishHandler for SessionIngress {
         for (serial, verdict) in inputs.ready.drain(..) {
             settled(serial, verdict);
         }
-        #[cfg(feature = "cluster")]
-        inputs.forwarded.poll(cx, &mut settled);
         (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
         let routes = &*self.routes;
         let finished = inputs.busy.extract_if(.., |input| {
@@ -395,10 +384,6 @@ impl PublishHandler for SessionIngress {
         let Some(inputs) = &self.inputs else {
             return false;
         };
-        #[cfg(feature = "cluster")]
-        if inputs.forwarded.is_full() {
-            return true;
-        }
         inputs.qos0_full
     }
 
@@ -422,8 +407,6 @@ impl PublishHandler for SessionIngress {
             return 0;
         };
         let count: usize = inputs.busy.iter().map(RouteInput::unfinished).sum();
-        #[cfg(feature = "cluster")]
-        let count = count + inputs.forwarded.len();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 

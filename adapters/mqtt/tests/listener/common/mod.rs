@@ -1,8 +1,6 @@
 //! A test server with an in-memory route table, and configuration helpers.
 
 pub(crate) mod client;
-#[cfg(feature = "cluster")]
-mod cluster;
 pub(crate) mod disk;
 pub(crate) mod log;
 
@@ -29,15 +27,13 @@ use weida_mqtt::metrics::ListenerMetrics;
 use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, ConnectOptions};
-#[cfg(feature = "cluster")]
-pub(crate) use cluster::TestCluster;
 pub(crate) use disk::Disk;
 
 pub(crate) const HOUR: u32 = 3600;
 
 /// A running MQTT server, stopped on drop.
 pub(crate) struct TestServer {
-    /// The first address. It is unspecified in a shard.
+    /// The first IP address. It is unspecified if there are only Unix sockets.
     pub(crate) addr: SocketAddr,
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) metrics: Arc<ListenerMetrics>,

@@ -121,8 +121,6 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             pending_duplicates: Vec::new(),
             blocked_acks: VecDeque::new(),
             deferred_acks: VecDeque::new(),
-            #[cfg(feature = "cluster")]
-            unregistered: Vec::new(),
             #[cfg(feature = "scram")]
             reauth: None,
             counters: LocalCounters::default(),
@@ -132,8 +130,6 @@ impl<I: PublishHandlerFactory> IdleConnection<I> {
             final_input: None,
             is_input_drained: true,
             withheld_since: None,
-            #[cfg(feature = "cluster")]
-            must_resend: false,
             stalled_since: None,
             should_yield: false,
             unfinished: None,
@@ -200,10 +196,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
 
     /// Returns whether [`into_idle`](Self::into_idle) loses nothing and is worth its cost.
     fn is_idle(&self) -> bool {
-        #[cfg(feature = "cluster")]
-        if !self.unregistered.is_empty() {
-            return false;
-        }
         #[cfg(feature = "scram")]
         if self.reauth.is_some() {
             return false;

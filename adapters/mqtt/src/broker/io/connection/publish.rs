@@ -12,8 +12,6 @@ use super::super::handler::{DispatchResult, PublishHandler, PublishHandlerFactor
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::ForwardOptions;
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
@@ -187,26 +185,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let fans_out = is_first && !self.server.mqtt().routes_only;
         let retains = publish.retain && fans_out;
         let is_full = is_first && self.is_store_full_for(&publish, retains);
-        #[cfg(feature = "cluster")]
-        let is_full = match publish.packet_id.filter(|_| fans_out) {
-            Some(id)
-                if self.must_resend || self.server.router.is_refused_by_shard(&publish.topic) =>
-            {
-                if !self.is_v5() {
-                    // The client sends it again on its next connection.
-                    self.session.inbound_qos2().resolve(id, None);
-                    self.must_resend = true;
-                    return (PublishVerdict::Withheld, DispatchResult::default());
-                }
-                true
-            }
-            // A resent QoS 2 message goes to its routes again, and must not overtake the withheld
-            // message there.
-            None if self.must_resend && !is_first => {
-                return (PublishVerdict::Withheld, DispatchResult::default());
-            }
-            Some(_) | None => is_full,
-        };
         if is_full {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                 .with_reason("the store is full");
@@ -265,11 +243,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         let (origin, now) = (self.session.number(), self.now);
         let topic = publish.topic.clone();
-        #[cfg(feature = "cluster")]
-        let bytes = publish.payload.len();
-        #[cfg(feature = "cluster")]
-        let mark =
-            (self.client_handle).mark_publish(&self.server.router, &topic, retains && bytes == 0);
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
@@ -279,14 +252,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             behind: self.pacing.may_pause(now).then_some(&mut behind),
             blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
-            #[cfg(feature = "cluster")]
-            forward: ForwardOptions {
-                is_retained: retains,
-                mark,
-                is_repeatable: self.session.persister().is_durable(),
-                publisher: publisher.as_ref(),
-                ..ForwardOptions::default()
-            },
             ..PublishContext::default()
         };
         let router = &self.server.router;
@@ -302,13 +267,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         // A retained message counts as accepted even without subscribers.
         // So does a QoS 0 message for other shards, whose result is not awaited.
         let is_accepted = retains || (serial.is_none() && delivered.is_forwarded());
-        #[cfg(feature = "cluster")]
-        if let Some(forwarded) = delivered.forwarded {
-            if let Some(serial) = serial {
-                self.acks.queue.expect(serial, 1);
-            }
-            self.handler.track(serial, bytes, forwarded);
-        }
         let verdict = match delivered.matched {
             0 if !is_accepted => PublishVerdict::NoSubscribers,
             _ => PublishVerdict::Accepted,

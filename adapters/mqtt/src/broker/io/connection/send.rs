@@ -77,10 +77,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Queues retained messages for new subscriptions, but not ahead of a SUBACK. MQTT allows that,
     /// but a bridge could not tell them from the live messages that its session has queued.
     fn replay_retained(&mut self) {
-        #[cfg(feature = "cluster")]
-        if !self.unregistered.is_empty() {
-            return;
-        }
         let is_suback = |(_, packet): &(_, Packet)| matches!(packet, Packet::Suback(_));
         if self.outgoing.replays.is_empty() || self.deferred_acks.iter().any(is_suback) {
             return;

@@ -2,8 +2,6 @@
 //! consulting weida peers (`docs/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
-#[cfg(feature = "cluster")]
-use std::task::{Context, Poll};
 
 use tracing::{debug, info};
 use weida_bridge::Untrusted;
@@ -33,8 +31,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), CloseReason> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
         let mut commit = JournalToken::COMMITTED;
-        #[cfg(feature = "cluster")]
-        let mut registrations = Vec::new();
         for (index, subscription) in subscribe.filters.iter().enumerate() {
             let code = if index < MAX_FILTERS_PER_PACKET {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
@@ -42,12 +38,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
             };
             let is_refused = code.is_err();
-            #[cfg(feature = "cluster")]
-            if let (Some(remote), Ok(filter)) = (self.server.router.remote(), &subscription.filter)
-                && !is_refused
-            {
-                registrations.extend(remote.registration(filter.as_bytes()));
-            }
             let mut code = code.unwrap_or_else(|(code, cause)| {
                 self.server
                     .metrics
@@ -73,30 +63,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             properties: AckProperties::default(),
             codes,
         });
-        #[cfg(feature = "cluster")]
-        if !registrations.is_empty() || !self.unregistered.is_empty() {
-            self.unregistered.push(Box::pin(async move {
-                for registration in registrations {
-                    registration.await;
-                }
-                (commit, suback)
-            }));
-            return Ok(());
-        }
         self.send_after_commit(commit, suback)
     }
 
-    /// Sends each SUBACK whose filters all shards of the cluster have.
-    #[cfg(feature = "cluster")]
-    pub(super) fn send_registered(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        while let Some(first) = self.unregistered.first_mut()
-            && let Poll::Ready((commit, suback)) = first.as_mut().poll(cx)
-        {
-            drop(self.unregistered.remove(0));
-            self.send_after_commit(commit, suback)?;
-        }
-        Ok(())
-    }
 
     /// Logs and records a rejected filter. The connection's span has the listener and the address.
     fn report_filter_rejection(

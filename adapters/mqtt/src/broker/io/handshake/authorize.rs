@@ -19,8 +19,6 @@ use super::super::stream::Stream;
 use super::Handshake;
 use crate::broker::acl::AccessDenied;
 use crate::broker::auth::{self, ClientAddr, Credentials};
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::announce_login;
 use crate::broker::session::{
     AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, Session, SessionGuard,
     SessionRequest, StoreHealth,
@@ -58,8 +56,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             ));
         }
         let requested_id = connect.client_id.as_str();
-        #[cfg(feature = "cluster")]
-        self.verify_relayed_certificates().map_err(Some)?;
         let identity = self.authenticate(stream, remote, connect).await?;
         let client = auth::client_info(&server.config, remote, requested_id);
         let checked = server.cx.security().check(&identity, client);
@@ -104,8 +100,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let table_key = server.table_key(&key);
         let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
         let is_full = server.is_full() || server.tenant.slots.is_full();
-        #[cfg(feature = "cluster")]
-        let is_full = is_full || self.relay.is_front_end_full();
         let is_full = is_new && is_full;
         if is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
@@ -141,16 +135,10 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if permit.is_evicted() {
             return Err(Some(ConnectRejection::LIMIT));
         }
-        #[cfg(feature = "cluster")]
-        announce_login(stream, has_permission)
-            .await
-            .map_err(|_| None)?;
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }
         let will = will.map(detached).map(Box::new);
-        #[cfg(feature = "cluster")]
-        (session_guard.client_handle).track_will(&server.router, will.as_deref());
         let token = session_guard.persist(
             DisconnectPolicy {
                 expiry_secs,

@@ -17,10 +17,6 @@ use super::super::stream::{Stream, with_prefix};
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::broker::auth::ClientAddr;
-#[cfg(feature = "cluster")]
-use crate::broker::cluster::ListenerRole;
-#[cfg(feature = "cluster")]
-use crate::codec::complete_packet;
 use crate::codec::{Connect, ReasonCode};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
@@ -36,10 +32,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         permit: &mut Result<Permit, AdmitError>,
     ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
         let server = self.server;
-        #[cfg(feature = "cluster")]
-        if self.relay.client.is_some() {
-            return Some((stream, remote, None));
-        }
         if let ClientAddr::Net(balancer) = remote
             && server.is_proxy(remote)
         {
@@ -49,8 +41,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             Span::current().record("addr", field::display(remote));
             let mut permits = permit.iter();
             let result = permits.try_for_each(|permit| permit.set_address(client.ip()));
-            #[cfg(feature = "cluster")]
-            let result = self.relay.set_address(result, client.ip());
             if let Err(error) = result {
                 *permit = Err(error);
             }
@@ -154,12 +144,6 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     ) -> Result<Event, Option<ConnectRejection>> {
         let mut has_read = false;
         loop {
-            #[cfg(feature = "cluster")]
-            if matches!(self.server.role, ListenerRole::FrontEnd(_))
-                && let Some(packet) = complete_packet(&self.read.bytes)
-            {
-                self.relay.raw_connect = packet.to_vec();
-            }
             let now = Instant::now().into_std();
             match self.connection.receive(&mut self.read.bytes, now) {
                 Ok(Some(event)) => return Ok(event),

@@ -135,18 +135,3 @@ proptest! {
     }
 }
 
-#[cfg(feature = "cluster")]
-#[test]
-fn refused_message_does_not_outdate_that_of_another_shard() {
-    let ((mut retained, _), now) = (retained_messages(1, 1 << 20), Instant::now());
-    let peers = Peers::new(0, 2, &retained.journal);
-    retained.share_with(Arc::new(peers));
-    retained.set(&message("a", b"1", None, now), now).unwrap();
-    retained
-        .set(&message("b", b"2", None, now), now)
-        .unwrap_err();
-    let earlier = message("b", b"1", None, now);
-    earlier.set_version(1);
-    retained.change(&earlier, None, true, now).unwrap();
-    assert_eq!(matching_topics(&retained, "#", now, 10), ["a", "b"]);
-}

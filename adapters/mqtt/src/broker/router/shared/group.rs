@@ -4,11 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-#[cfg(feature = "cluster")]
-use bytes::Bytes;
 use parking_lot::Mutex;
-#[cfg(feature = "cluster")]
-use tokio::time::Instant;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
 use super::{ShareQueue, ShareSettings};
@@ -31,8 +27,6 @@ const MAX_SKIPPED: usize = 64;
 pub(crate) struct ShareGroup {
     /// Unique number, used as the key in the trie.
     number: u64,
-    #[cfg(feature = "cluster")]
-    filter: Bytes,
     /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
     pub(crate) strategy: ShareStrategy,
@@ -46,9 +40,6 @@ pub(crate) struct ShareGroup {
     pub(crate) state: Mutex<ShareState>,
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
-    /// The last measured `ShareLoad`, as twice the connected members plus one for a backlog.
-    #[cfg(feature = "cluster")]
-    pub(crate) load: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -61,9 +52,6 @@ pub(crate) struct ShareState {
     is_route_waiting: bool,
     /// Whether the queue outlasts the last member, because other shards have members.
     pub(crate) keeps_queue: bool,
-    /// The time at which the last member on any shard was found to be gone.
-    #[cfg(feature = "cluster")]
-    pub(crate) unclaimed_since: Option<Instant>,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -91,8 +79,6 @@ impl ShareGroup {
         );
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
-            #[cfg(feature = "cluster")]
-            filter: Bytes::copy_from_slice(filter.as_bytes()),
             pattern: filter.pattern().into(),
             strategy: settings.strategy,
             reassign: settings.reassign,
@@ -104,14 +90,10 @@ impl ShareGroup {
                 queue: ShareQueue::new(settings, persister),
                 is_route_waiting: false,
                 keeps_queue: false,
-                #[cfg(feature = "cluster")]
-                unclaimed_since: None,
             }),
             store_key,
             is_sharded: settings.is_sharded,
             has_queued: AtomicBool::new(false),
-            #[cfg(feature = "cluster")]
-            load: AtomicU64::new(0),
         }
     }
 
@@ -119,11 +101,6 @@ impl ShareGroup {
         self.number
     }
 
-    /// Returns the whole filter, with its `$share/{name}/` prefix.
-    #[cfg(feature = "cluster")]
-    pub(crate) const fn filter(&self) -> &Bytes {
-        &self.filter
-    }
 
     pub(super) const fn pattern(&self) -> &[u8] {
         &self.pattern
@@ -174,8 +151,6 @@ impl ShareGroup {
     pub(super) fn join(&self, subscription: Subscription) -> usize {
         let mut state = self.state.lock();
         state.members.push(subscription);
-        #[cfg(feature = "cluster")]
-        self.load.fetch_add(2, Ordering::Relaxed);
         state.members.len()
     }
 

@@ -4,8 +4,6 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-#[cfg(feature = "cluster")]
-use tokio::time::Instant;
 
 use super::ShareSettings;
 use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation};
@@ -148,11 +146,6 @@ impl ShareQueue {
         self.persister.delete_copy(copy, false);
     }
 
-    /// Returns when the first message was received.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn oldest(&self) -> Option<Instant> {
-        self.copies.front().map(|copy| copy.message.received_at())
-    }
 
     /// Drops a copy under the overflow policy.
     fn evict(&self, mut copy: MessageCopy) {

@@ -6,8 +6,6 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-#[cfg(feature = "cluster")]
-use bytes::Bytes;
 use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
@@ -35,10 +33,6 @@ impl Journal for StoreWriter {
         self.store.is_fenced()
     }
 
-    #[cfg(feature = "cluster")]
-    fn max_bytes(&self) -> u64 {
-        self.store.space().map_or(u64::MAX, |space| space.max_bytes)
-    }
 
     fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
@@ -116,33 +110,8 @@ impl Journal for StoreWriter {
         self.put(key, None, AwaitedBy::Publisher, false)
     }
 
-    #[cfg(feature = "cluster")]
-    fn save_link(
-        &self,
-        shard: usize,
-        positions: crate::broker::store::rows::LinkRow,
-    ) -> JournalToken {
-        let key = keys::link(shard);
-        let value = encode_row(&key, &positions);
-        self.put(key, Some(value), AwaitedBy::Publisher, false)
-    }
 
-    #[cfg(feature = "cluster")]
-    fn save_forward(&self, shard: usize, sequence: u64, row: Option<Bytes>) -> JournalToken {
-        let key = keys::forward(shard, sequence);
-        match row.map(|row| encode_row(&key, &row)) {
-            None => self.put(key, None, AwaitedBy::None, false),
-            value => self.put(key, value, AwaitedBy::Publisher, true),
-        }
-    }
 
-    #[cfg(feature = "cluster")]
-    fn save_birth(&self, will: &[u8; 16], birth: Option<(u64, u64)>) {
-        let key = keys::birth(will);
-        let value = birth.map(|birth| encode_row(&key, &birth));
-        // It is written as promptly as the copies of the birth message.
-        self.put(key, value, AwaitedBy::Publisher, false);
-    }
 
     fn save_copy(
         &self,
