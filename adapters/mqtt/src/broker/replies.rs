@@ -80,7 +80,6 @@ impl PendingReplies {
         })
     }
 
-
     /// Publishes a request and registers it. `publish` returns the sessions that received the
     /// request. Returns `None` if no session did.
     pub(crate) fn open(

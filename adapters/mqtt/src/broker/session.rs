@@ -391,7 +391,6 @@ impl Session {
         self.journal().save_session(key, record);
     }
 
-
     /// Returns the waker of the connection's driver.
     pub(crate) fn waker(&self) -> &AtomicWaker {
         &self.waker

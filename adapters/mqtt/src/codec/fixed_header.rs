@@ -132,7 +132,6 @@ impl fmt::Display for PacketType {
     }
 }
 
-
 /// Splits a first byte and checks that its flags are the fixed ones of its type.
 pub(super) fn parse_first_byte(byte: u8) -> Result<(PacketType, u8), Violation> {
     let flags = byte & 0x0f;

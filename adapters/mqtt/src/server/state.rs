@@ -144,7 +144,6 @@ impl ServerState {
             .collect()
     }
 
-
     fn destination(&self, group: &ListenerGroup) -> GroupHandle {
         GroupHandle {
             router: Arc::clone(&group.router),

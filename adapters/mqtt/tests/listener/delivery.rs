@@ -19,7 +19,6 @@ const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// Longer than the time after which a subscriber counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(6);
 
-
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
     server: TestServer,
@@ -27,7 +26,6 @@ struct RouteFixture {
     source: SourceHandle,
     acknowledged: usize,
 }
-
 
 impl RouteFixture {
     async fn start(queue_messages: u64) -> Self {
@@ -44,7 +42,8 @@ impl RouteFixture {
         let route_table = MemoryRouteTable::new();
         route_table.add_route("out", settings);
         let source = route_table.source(&"out".into()).unwrap();
-        Self { server: TestServer::start(config, route_table.clone()).await,
+        Self {
+            server: TestServer::start(config, route_table.clone()).await,
             route_table,
             source,
             acknowledged: 0,
@@ -111,7 +110,10 @@ impl RouteFixture {
     }
 
     fn dropped(&self) -> u64 {
-        self.server.metrics.queue_dropped(QueueFull::DropNewest).get()
+        self.server
+            .metrics
+            .queue_dropped(QueueFull::DropNewest)
+            .get()
     }
 }
 
@@ -566,7 +568,6 @@ async fn long_topic_and_many_headers_reach_the_subscriber() {
     assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
 }
 
-
 #[tokio::test]
 async fn message_too_large_for_its_only_subscriber_is_rejected() {
     let route_table = MemoryRouteTable::new();
@@ -579,4 +580,3 @@ async fn message_too_large_for_its_only_subscriber_is_rejected() {
     let outcome = probe.push(envelope("cmd", &[0; 1000])).await;
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
 }
-

@@ -226,4 +226,3 @@ async fn wrong_proofs_count_towards_the_login_throttle() {
         assert_eq!(connack.reason, code);
     }
 }
-

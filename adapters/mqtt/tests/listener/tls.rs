@@ -430,4 +430,3 @@ async fn renewed_certificate_keeps_its_session_across_a_restart() {
         server.stop().await;
     }
 }
-

@@ -447,4 +447,3 @@ async fn cross_origin_upgrade_is_forbidden() {
     };
     eventually("the refusal is counted", || refused() == 1).await;
 }
-

@@ -78,7 +78,6 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// QoS 0 has no serial number and no results.
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult;
 
-
     /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
     /// the number of those routes; each reports a result for `serial`.
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32;

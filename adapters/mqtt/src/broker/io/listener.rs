@@ -153,12 +153,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             match accepted {
                 None => break Ok(()),
                 // A reload may have happened during the wait.
-                Some(Ok(accepted)) => spawn(
-                    &mut connections,
-                    state.current(),
-                    accepted,
-                    &stop,
-                ),
+                Some(Ok(accepted)) => spawn(&mut connections, state.current(), accepted, &stop),
                 Some(Err(source)) => {
                     let server = state.current();
                     let retry = AcceptRetry::after(&source);

@@ -227,8 +227,7 @@ impl Router {
         self.trie.store(Arc::new(trie));
         for filter in shared {
             let keeps_queue = false;
-            if self.shares.leave(filter, session, keeps_queue) {
-            }
+            if self.shares.leave(filter, session, keeps_queue) {}
         }
         self.waiting_sinks.notify();
     }

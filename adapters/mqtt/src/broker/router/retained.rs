@@ -133,7 +133,6 @@ impl RetainedMessages {
         }
     }
 
-
     /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
     /// their number. `is_revoked` runs without the lock.
     ///

@@ -37,7 +37,6 @@ const STORED: u64 = 1 << 60;
 const FULL: u64 = 1 << 61;
 const UNCONFIRMED: u64 = 1 << 62;
 
-
 /// The receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipient {
@@ -181,7 +180,6 @@ impl Settlement {
     pub(crate) fn status(&self) -> SettlementStatus {
         SettlementStatus(self.state.load(Ordering::Acquire))
     }
-
 
     /// Returns whether another shard may not have stored its copies yet, or applies backpressure.
     pub(crate) fn awaits_shards(&self) -> bool {
@@ -357,8 +355,6 @@ impl Drop for DeliveryTicket {
         self.release_route();
     }
 }
-
-
 
 #[cfg(test)]
 mod tests {

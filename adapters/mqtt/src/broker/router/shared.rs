@@ -54,7 +54,6 @@ impl StoredQueues {
         Self(queues)
     }
 
-
     /// Deletes the queues from the store.
     pub(crate) fn delete(self, journal: &dyn Journal) {
         for (key, queue) in self.0 {

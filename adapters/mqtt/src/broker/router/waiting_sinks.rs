@@ -17,7 +17,6 @@ pub(crate) struct SinkWaker {
 }
 
 impl SinkWaker {
-
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
@@ -71,7 +70,6 @@ impl WaitingSinks {
     pub(crate) fn notify(&self) {
         self.notify_if(|_| true);
     }
-
 
     fn notify_if(&self, is_affected: impl Fn(&SinkWaker) -> bool) {
         let mut waiting = self.waiting.lock();

@@ -186,7 +186,6 @@ impl ConnectionHandle {
         self.session.waker().wake();
     }
 
-
     pub(crate) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }

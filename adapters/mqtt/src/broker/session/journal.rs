@@ -75,10 +75,6 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         JournalToken::COMMITTED
     }
 
-
-
-
-
     /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.
     ///
     /// `from` is the copy's previous key. The move is atomic, and tokens for the old row follow the

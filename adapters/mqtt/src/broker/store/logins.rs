@@ -23,7 +23,6 @@ impl<'a> PublisherRow<'a> {
             client_id: Cow::Borrowed(&session_ref.client_id),
         }
     }
-
 }
 
 /// Rebuilds an identity from the fields of a row.

@@ -25,7 +25,6 @@ use crate::routes::topic::MQTT;
 /// Delay before another attempt at a route that is full or paused.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-
 /// The versions of the values that a shard of a cluster has resent.
 type Versions = HashMap<TopicName, u64>;
 type Listener = Arc<ServerContext<IngressRoutes>>;
@@ -100,7 +99,6 @@ impl Resender {
             }
         }
     }
-
 
     /// Sends the messages that match `filter` and none of the `earlier` filters, in batches.
     async fn resend(

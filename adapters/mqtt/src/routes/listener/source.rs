@@ -335,7 +335,6 @@ impl PublishHandler for SessionIngress {
         result
     }
 
-
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
         let mut routes = 0;
         self.for_each_route(publish, serial, now, |input, message| {

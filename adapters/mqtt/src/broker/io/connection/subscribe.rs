@@ -66,7 +66,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         self.send_after_commit(commit, suback)
     }
 
-
     /// Logs and records a rejected filter. The connection's span has the listener and the address.
     fn report_filter_rejection(
         &mut self,

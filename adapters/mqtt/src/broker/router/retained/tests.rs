@@ -134,4 +134,3 @@ proptest! {
         prop_assert_eq!(matching_topics(&retained, &filter, now, batch), expected);
     }
 }
-

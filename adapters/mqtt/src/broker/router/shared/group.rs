@@ -101,7 +101,6 @@ impl ShareGroup {
         self.number
     }
 
-
     pub(super) const fn pattern(&self) -> &[u8] {
         &self.pattern
     }

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-
 use super::ShareSettings;
 use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation};
 use crate::config::QueueFull;
@@ -145,7 +144,6 @@ impl ShareQueue {
     pub(crate) fn delete(&self, copy: &MessageCopy) {
         self.persister.delete_copy(copy, false);
     }
-
 
     /// Drops a copy under the overflow policy.
     fn evict(&self, mut copy: MessageCopy) {

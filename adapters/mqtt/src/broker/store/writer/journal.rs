@@ -33,7 +33,6 @@ impl Journal for StoreWriter {
         self.store.is_fenced()
     }
 
-
     fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
         let login = PublisherRow::new(&record.login);
@@ -109,9 +108,6 @@ impl Journal for StoreWriter {
         let key = keys::received(session, packet_id);
         self.put(key, None, AwaitedBy::Publisher, false)
     }
-
-
-
 
     fn save_copy(
         &self,
