@@ -13,10 +13,10 @@ impl SessionTable {
         slots: &Arc<SessionSlots>,
         is_candidate: impl Fn(&Session) -> bool,
     ) -> bool {
-        for shard in &self.shards {
+        for stripe in &self.stripes {
             let _batch = self.journal().atomic_batch();
-            let mut shard = shard.lock();
-            let found = shard.iter().find(|(_, entry)| {
+            let mut stripe = stripe.lock();
+            let found = stripe.iter().find(|(_, entry)| {
                 let is_closing = matches!(&entry.state, SessionState::Online(connection)
                     if connection.close_reason().is_some());
                 entry.slot.is_anonymous_in(slots) && !is_closing && is_candidate(&entry.session)
@@ -29,8 +29,8 @@ impl SessionTable {
                 return true;
             }
             let key = key.clone();
-            let ended = self.remove_session(&mut shard, &key);
-            drop(shard);
+            let ended = self.remove_session(&mut stripe, &key);
+            drop(stripe);
             if let Some(ended) = ended {
                 ended.finish();
             }
@@ -47,12 +47,14 @@ impl SessionTable {
         is_abandoned: impl FnOnce(&Session) -> bool,
     ) -> bool {
         let _batch = self.journal().atomic_batch();
-        let mut shard = self.shard(key);
-        let ends = shard.get(key).is_some_and(|entry| {
+        let mut stripe = self.stripe(key);
+        let ends = stripe.get(key).is_some_and(|entry| {
             matches!(entry.state, SessionState::Offline(_)) && is_abandoned(&entry.session)
         });
-        let ended = ends.then(|| self.remove_session(&mut shard, key)).flatten();
-        drop(shard);
+        let ended = ends
+            .then(|| self.remove_session(&mut stripe, key))
+            .flatten();
+        drop(stripe);
         ended.map(|ended| ended.finish()).is_some()
     }
 }

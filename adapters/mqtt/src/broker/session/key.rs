@@ -59,8 +59,8 @@ impl TableKey {
         &self.0.session
     }
 
-    /// Returns the key's shard among `count` shards.
-    pub(super) fn shard(&self, count: usize) -> usize {
+    /// Returns the key's stripe among `count` stripes.
+    pub(super) fn stripe(&self, count: usize) -> usize {
         // Use the middle bits, because `HashMap` uses the low bits and the top seven.
         (self.0.hash >> 32) as usize % count
     }

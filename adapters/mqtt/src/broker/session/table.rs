@@ -29,12 +29,12 @@ use crate::broker::router::return_to_groups;
 use crate::broker::store::StoredSession;
 use crate::broker::store::keys::StoredKey;
 
-const SHARDS: usize = 16;
+const STRIPES: usize = 16;
 
 /// All sessions of the adapter.
 #[derive(Debug)]
 pub(crate) struct SessionTable {
-    pub(super) shards: [Mutex<Entries>; SHARDS],
+    pub(super) stripes: [Mutex<Entries>; STRIPES],
     pub(super) deadlines: Arc<Deadlines>,
     /// Shared by all sessions that are not durable.
     pub(super) transient: Persister,
@@ -124,7 +124,7 @@ impl EndedSession {
 impl SessionTable {
     pub(crate) fn new(limits: &crate::config::Limits, journal: Arc<dyn Journal>) -> Self {
         Self {
-            shards: Default::default(),
+            stripes: Default::default(),
             deadlines: Arc::default(),
             ownerless: Mutex::default(),
             stores_all_wills: false,
@@ -146,16 +146,16 @@ impl SessionTable {
     /// Returns all sessions, online and offline.
     pub(crate) fn all(&self) -> Vec<Arc<Session>> {
         let mut all = Vec::new();
-        for shard in &self.shards {
-            let shard = shard.lock();
-            all.extend(shard.values().map(|entry| Arc::clone(&entry.session)));
+        for stripe in &self.stripes {
+            let stripe = stripe.lock();
+            all.extend(stripe.values().map(|entry| Arc::clone(&entry.session)));
         }
         all
     }
 
     /// Returns whether a session with this key exists.
     pub(crate) fn contains(&self, key: &TableKey) -> bool {
-        self.shard(key).contains_key(key)
+        self.stripe(key).contains_key(key)
     }
 
     /// Returns the journal that persists sessions.
@@ -165,7 +165,7 @@ impl SessionTable {
 
     /// Returns the number of sessions, online and offline.
     pub(crate) fn len(&self) -> usize {
-        self.shards.iter().map(|shard| shard.lock().len()).sum()
+        self.stripes.iter().map(|stripe| stripe.lock().len()).sum()
     }
 
     /// Expires sessions and publishes delayed wills. Never returns.
@@ -181,8 +181,8 @@ impl SessionTable {
     fn on_due(&self, number: u64, key: &TableKey) {
         let now = Instant::now();
         let _batch = self.journal().atomic_batch();
-        let mut shard = self.shard(key);
-        let Some(entry) = shard.get_mut(key) else {
+        let mut stripe = self.stripe(key);
+        let Some(entry) = stripe.get_mut(key) else {
             return;
         };
         let SessionState::Offline(offline) = &mut entry.state else {
@@ -192,8 +192,8 @@ impl SessionTable {
             return;
         }
         if offline.is_expired(now) || entry.session.has_ended() {
-            let ended = self.remove_session(&mut shard, key);
-            drop(shard);
+            let ended = self.remove_session(&mut stripe, key);
+            drop(stripe);
             if let Some(ended) = ended {
                 debug!(claimed_id = ?key.session().client_id, "session expired");
                 ended.finish();
@@ -205,7 +205,7 @@ impl SessionTable {
             self.deadlines.set(at, number, key.clone());
         }
         let session = Arc::clone(&entry.session);
-        drop(shard);
+        drop(stripe);
         if let Some((_, will)) = will {
             session.persister().save_will(None);
             will.publish();
@@ -236,9 +236,9 @@ impl SessionTable {
         let login = session.login();
         let slot =
             login.and_then(|login| slots.acquire(login.identity.principal(), usize::MAX, true));
-        let mut shard = self.shard(&key);
-        let Some(slot) = slot.filter(|_| !shard.contains_key(&key)) else {
-            drop(shard);
+        let mut stripe = self.stripe(&key);
+        let Some(slot) = slot.filter(|_| !stripe.contains_key(&key)) else {
+            drop(stripe);
             session.end();
             return;
         };
@@ -251,19 +251,19 @@ impl SessionTable {
             takeovers: Box::default(),
             slot,
         };
-        shard.insert(key, entry);
+        stripe.insert(key, entry);
     }
 
-    /// Ends an offline session and then removes it, both under the shard lock.
+    /// Ends an offline session and then removes it, both under the stripe lock.
     ///
-    /// The caller must hold an atomic batch, which is acquired before the shard lock.
+    /// The caller must hold an atomic batch, which is acquired before the stripe lock.
     pub(super) fn remove_session(
         &self,
-        shard: &mut Entries,
+        stripe: &mut Entries,
         key: &TableKey,
     ) -> Option<EndedSession> {
-        let deleted = shard.get(key)?.session.end();
-        let SessionEntry { session, state, .. } = shard.remove(key)?;
+        let deleted = stripe.get(key)?.session.end();
+        let SessionEntry { session, state, .. } = stripe.remove(key)?;
         let will = match state {
             SessionState::Online(_) => None,
             SessionState::Offline(offline) => {
@@ -301,13 +301,13 @@ impl SessionTable {
         let due = on_disconnect.take_immediate_will().map(pending_will);
         if on_disconnect.expiry_secs == 0 {
             session.end();
-            let mut shard = self.shard(key);
-            if shard
+            let mut stripe = self.stripe(key);
+            if stripe
                 .get(key)
                 .is_some_and(|entry| entry.session.number() == session.number())
             {
                 // A connection that is taking over has already copied the takeover history.
-                shard.remove(key);
+                stripe.remove(key);
             }
         } else {
             let now = Instant::now();
@@ -345,7 +345,7 @@ impl SessionTable {
         session.set_persistent(true);
         session.stall();
         let mut next = offline.next_deadline();
-        let mut shard = self.shard(key);
+        let mut stripe = self.stripe(key);
         let outbound = session.outbound();
         if outbound.has_ended() {
             // The queue just overflowed and the session's record is deleted. Let the deadline task
@@ -358,7 +358,7 @@ impl SessionTable {
                 .save_session(&client_handle.session_record(expiry_secs, disconnected));
         }
         drop(outbound);
-        if let Some(entry) = shard.get_mut(key) {
+        if let Some(entry) = stripe.get_mut(key) {
             entry.state = SessionState::Offline(Box::new(offline));
             if let Some(at) = next {
                 self.deadlines.set(at, session.number(), key.clone());
@@ -418,8 +418,8 @@ impl SessionTable {
         reason: DisconnectRequest,
         predicate: impl Fn(&ConnectionHandle) -> bool,
     ) {
-        for shard in &self.shards {
-            for entry in shard.lock().values() {
+        for stripe in &self.stripes {
+            for entry in stripe.lock().values() {
                 if let SessionState::Online(client_handle) = &entry.state
                     && predicate(client_handle)
                 {
@@ -432,8 +432,8 @@ impl SessionTable {
     /// Returns all sessions for the admin API.
     pub(crate) fn list(&self) -> Vec<ClientSession> {
         let mut all = Vec::with_capacity(self.len());
-        for shard in &self.shards {
-            let snapshot: Vec<_> = shard
+        for stripe in &self.stripes {
+            let snapshot: Vec<_> = stripe
                 .lock()
                 .values()
                 .map(|entry| {
@@ -456,9 +456,9 @@ impl SessionTable {
 
     /// Returns the topic filters of the session with this number.
     pub(crate) fn subscriptions(&self, number: u64) -> Vec<String> {
-        let session = self.shards.iter().find_map(|shard| {
-            let shard = shard.lock();
-            let mut sessions = shard.values().map(|entry| &entry.session);
+        let session = self.stripes.iter().find_map(|stripe| {
+            let stripe = stripe.lock();
+            let mut sessions = stripe.values().map(|entry| &entry.session);
             sessions.find(|session| session.number() == number).cloned()
         });
         session.map_or_else(Vec::new, |session| session.subscriptions().to_strings())
@@ -468,27 +468,27 @@ impl SessionTable {
     /// whether that changed anything.
     pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
         let mut killed = false;
-        for shard in &self.shards {
+        for stripe in &self.stripes {
             let _batch = self.journal().atomic_batch();
-            let mut shard = shard.lock();
-            let found = shard
+            let mut stripe = stripe.lock();
+            let found = stripe
                 .iter()
                 .filter(|(_, entry)| entry.session.number() == number);
             let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
             let mut ended = Vec::new();
             for key in &keys {
-                match shard.get(key).map(|entry| &entry.state) {
+                match stripe.get(key).map(|entry| &entry.state) {
                     Some(SessionState::Online(client_handle)) => {
                         client_handle.close(DisconnectRequest::Killed { purged })
                     }
                     Some(SessionState::Offline(_)) if purged => {
-                        ended.extend(self.remove_session(&mut shard, key))
+                        ended.extend(self.remove_session(&mut stripe, key))
                     }
                     Some(SessionState::Offline(_)) | None => continue,
                 }
                 killed = true;
             }
-            drop(shard);
+            drop(stripe);
             for ended in ended {
                 ended.finish();
             }
@@ -499,12 +499,12 @@ impl SessionTable {
     /// Ends non-durable sessions at shutdown and publishes their wills. Durable sessions stay in
     /// the store.
     pub(crate) fn end_all(&self) {
-        for shard in &self.shards {
+        for stripe in &self.stripes {
             let (mut ended, mut wills) = (Vec::new(), Vec::new());
             let _batch = self.journal().atomic_batch();
-            let mut shard = shard.lock();
+            let mut stripe = stripe.lock();
             let mut transient = Vec::new();
-            for (key, entry) in &mut *shard {
+            for (key, entry) in &mut *stripe {
                 let SessionState::Offline(offline) = &mut entry.state else {
                     continue;
                 };
@@ -517,9 +517,9 @@ impl SessionTable {
                 }
             }
             for key in &transient {
-                ended.extend(self.remove_session(&mut shard, key));
+                ended.extend(self.remove_session(&mut stripe, key));
             }
-            drop(shard);
+            drop(stripe);
             for ended in ended {
                 ended.finish();
             }
@@ -530,7 +530,7 @@ impl SessionTable {
         }
     }
 
-    pub(super) fn shard(&self, key: &TableKey) -> MutexGuard<'_, Entries> {
-        self.shards[key.shard(SHARDS)].lock()
+    pub(super) fn stripe(&self, key: &TableKey) -> MutexGuard<'_, Entries> {
+        self.stripes[key.stripe(STRIPES)].lock()
     }
 }

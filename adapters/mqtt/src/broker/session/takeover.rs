@@ -1,7 +1,7 @@
 //! Acquiring a session for a new connection: creating it, resuming it or taking it over.
 //!
 //! The client is fully authenticated and authorized first, so a refused client never disturbs the
-//! existing connection. The shard lock serializes requests for one key, and the last one wins.
+//! existing connection. The stripe lock serializes requests for one key, and the last one wins.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -232,9 +232,9 @@ impl SessionTable {
         let key = &request.table_key;
         let now = Instant::now();
         let _batch = self.journal().atomic_batch();
-        let mut shard = self.shard(key);
+        let mut stripe = self.stripe(key);
         let mut ended = None;
-        if let Some(entry) = shard.get_mut(key) {
+        if let Some(entry) = stripe.get_mut(key) {
             let expired = match &entry.state {
                 SessionState::Online(_) => false,
                 // Expired, but not yet removed by the deadline task.
@@ -270,11 +270,11 @@ impl SessionTable {
                         deleted: JournalToken::COMMITTED,
                     });
                 }
-                SessionState::Offline(_) => ended = self.remove_session(&mut shard, key),
+                SessionState::Offline(_) => ended = self.remove_session(&mut stripe, key),
             }
         }
         let Some(slot) = self.admit(request) else {
-            drop(shard);
+            drop(stripe);
             if let Some(ended) = ended {
                 ended.finish();
             }
@@ -289,8 +289,8 @@ impl SessionTable {
             takeovers: std::mem::take(takeovers).into(),
             slot,
         };
-        shard.insert(key.clone(), entry);
-        drop(shard);
+        stripe.insert(key.clone(), entry);
+        drop(stripe);
         Ok(Attempt::Acquired {
             client_handle,
             previous_deadlines: None,
