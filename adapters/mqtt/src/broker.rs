@@ -18,7 +18,6 @@ pub(crate) mod quota;
 pub(crate) mod replies;
 pub(crate) mod router;
 pub(crate) mod session;
-mod standalone;
 pub mod store;
 pub(crate) mod sys;
 
@@ -27,7 +26,6 @@ use std::sync::Arc;
 use self::replies::PendingReplies;
 use self::router::Router;
 use self::session::Journal;
-pub(crate) use self::standalone::{ListenerRole, is_primary, is_shard};
 use crate::metrics::ListenerMetrics;
 
 /// The parts of a listener group that are needed to deliver messages to its sessions.

@@ -21,9 +21,9 @@ use crate::broker::io::{
     AcceptLoop, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
     reauthorize_retained, restore,
 };
-use crate::broker::router::StoredQueues;
 use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
+use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
 use crate::metrics::{CloseCause, ListenerMetrics};
@@ -45,8 +45,6 @@ pub struct ServerTask {
     egress: Vec<Egress>,
     changes: mpsc::Receiver<ReloadTasks>,
     store: Option<(Arc<StoreWriter>, BodyRefCounts, StoreLease)>,
-    /// The stored queues of shared subscriptions that have no member here.
-    unclaimed: StoredQueues,
     drain: Duration,
 }
 
@@ -77,15 +75,14 @@ impl MqttServer {
         let contexts: Vec<_> = states.iter().map(|state| state.current()).collect();
         let mut listeners = Vec::new();
         for (state, context) in states.into_iter().zip(&contexts) {
-            context.role.set_limits(&context.admission, &config.limits);
-            let socket = BoundSocket::new(context, || cx.sockets.inherited(&context.name))?;
+            context.admission.set_limits(&config.limits);
+            let socket = BoundSocket::new(&context.config, cx.sockets.inherited(&context.name))?;
             let (handle, listener_task) = ListenerHandle::new(state, socket);
             server.listeners().push(handle);
             listeners.push(listener_task);
         }
-        let mut unclaimed = StoredQueues::default();
         let store = stored.map(|(stored, lease)| {
-            unclaimed = restore(&contexts, stored.loaded, &|millis| {
+            restore(&contexts, stored.loaded, &|millis| {
                 stored.writer.to_instant(millis)
             });
             (stored.writer, stored.bodies, lease)
@@ -96,7 +93,6 @@ impl MqttServer {
             egress,
             changes,
             store,
-            unclaimed,
             drain: config.drain_timeout,
         };
         Ok((Self(server), task))
@@ -110,13 +106,13 @@ impl MqttServer {
             .collect()
     }
 
-    /// Returns the name and bound address of each listener. A shard has no addresses.
+    /// Returns the name and bound address of each listener.
     pub fn addresses(&self) -> Vec<(Arc<str>, Bind)> {
         let address = |handle: &ListenerHandle| {
             let name = Arc::clone(&handle.state.current().name);
-            Some((name, handle.address.clone()?))
+            (name, handle.address.clone())
         };
-        self.0.listeners().iter().filter_map(address).collect()
+        self.0.listeners().iter().map(address).collect()
     }
 
     pub(crate) fn session_table(&self) -> &SessionTable {
@@ -173,7 +169,6 @@ impl ServerTask {
             egress,
             mut changes,
             store,
-            unclaimed,
             drain,
         } = self;
         let (sessions, finishing) = (&server.sessions, &server.tenants.finishing_tasks);
@@ -186,7 +181,6 @@ impl ServerTask {
         // This needs the password files, which are not active yet when the store is loaded.
         reauthorize_retained(&server.current_contexts());
         let stop = stop.child_token();
-        unclaimed.delete(&**sessions.journal());
         let contexts = server.current_contexts();
         for client in std::mem::take(&mut *sessions.interrupted.lock()) {
             let (event, name) = (
@@ -210,20 +204,15 @@ impl ServerTask {
         }
         let resend_server = Arc::clone(&server);
         let mut resenders = RetainedResenders::new(move || resend_server.current_contexts());
-        let mut update_resenders = |tasks: &mut JoinSet<()>| {
-            if server.resends_retained {
-                resenders.update(tasks, &stop);
-            }
-        };
-        update_resenders(&mut route_tasks);
-        route_tasks.spawn(Arc::clone(&server).publish_sys_topics(stop.clone()));
+        resenders.update(&mut route_tasks, &stop);
+        let sys_server = Arc::clone(&server);
+        route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
         while !(stopping && listener_tasks.is_empty()) {
-            let mesh_panic = std::future::ready(None::<tokio::task::JoinError>);
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !stopping => {
@@ -240,7 +229,7 @@ impl ServerTask {
                     for route in change.egress {
                         route_tasks.spawn(route.run(stop.clone(), drain));
                     }
-                    update_resenders(&mut route_tasks);
+                    resenders.update(&mut route_tasks, &stop);
                 }
                 Some(ended) = listener_tasks.join_next(), if !listener_tasks.is_empty() => {
                     if matches!(ended, Ok((true, Ok(_)))) {
@@ -269,11 +258,6 @@ impl ServerTask {
                             RunError::Panicked
                         }
                     });
-                }
-                Some(error) = mesh_panic => {
-                    error!(%error, "mesh task panicked");
-                    stop.cancel();
-                    result = Err(RunError::Panicked);
                 }
                 // Stop if a route task panics. Otherwise its route would only appear idle.
                 Some(ended) = route_tasks.join_next(), if !stopping && !route_tasks.is_empty() => {

@@ -39,7 +39,7 @@ pub(crate) use copy::{InFlightCopy, MessageCopy};
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
-    RetainedChange, SessionRecord, StoreHealth, WillRecord,
+    RetainedChange, SessionRecord, StoreHealth,
 };
 pub(crate) use key::TableKey;
 pub(crate) use queue::{
@@ -62,7 +62,7 @@ use crate::broker::router::{
     FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
 };
 use crate::broker::store::keys::StoredKey;
-use crate::codec::TopicName;
+use crate::codec::{TopicName, Will};
 
 /// An MQTT session.
 #[derive(Debug)]
@@ -384,7 +384,7 @@ impl Session {
 
     /// Stores the will of a session that is not durable. After a crash, the session is restored as
     /// expired, which publishes the will and the event. CONNACK does not wait for this write.
-    fn store_will(&self, will: Option<WillRecord<'_>>, record: &SessionRecord<'_>) {
+    fn store_will(&self, will: Option<&Will>, record: &SessionRecord<'_>) {
         let key = StoredKey::of(self.key());
         self.has_stored_will.store(true, Ordering::Relaxed);
         self.journal().save_will(key, will);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
 
 use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
 use crate::codec::{Publish, TopicName};
@@ -17,77 +18,50 @@ use crate::metrics::ListenerMetrics;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The topics whose values are the sum over all shards of a cluster. Other gateways rely on their
-/// order.
-const COUNT_TOPICS: [&str; 6] = [
-    "clients/connected",
-    "subscriptions",
-    "messages/received",
-    "messages/sent",
-    "messages/dropped",
-    "messages/queued",
-];
-
-/// The name of a listener group, and one shard's values of [`COUNT_TOPICS`].
-pub(crate) type GroupCounts = (Arc<str>, [u64; COUNT_TOPICS.len()]);
-
 /// The publisher of one listener group.
 #[derive(Debug)]
 pub(crate) struct SysTopics {
-    pub(crate) name: Arc<str>,
     pub(crate) router: Arc<Router>,
     pub(crate) listeners: Vec<Arc<ListenerMetrics>>,
 }
 
-/// Publishes the statistics of the current `groups` every ten seconds, and adds the counts of
-/// `other_shards`. Never returns.
-pub(crate) async fn run<F: Future<Output = Vec<GroupCounts>>>(
-    groups: impl Fn() -> Vec<SysTopics>,
-    other_shards: impl Fn() -> F,
-) {
+/// Publishes the statistics of the current `groups` every ten seconds, until `stop` is cancelled.
+pub(crate) async fn run(groups: impl Fn() -> Vec<SysTopics>, stop: CancellationToken) {
     let started = Instant::now();
     let mut ticker = interval(INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let (now, groups) = (ticker.tick().await, groups());
-        if !groups.is_empty() {
-            let others = other_shards().await;
-            for group in groups {
-                group.publish(&others, started, now);
-            }
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            now = ticker.tick() => for group in groups() {
+                group.publish(started, now);
+            },
         }
     }
 }
 
 impl SysTopics {
-    fn sum(&self, value: fn(&ListenerMetrics) -> u64) -> u64 {
-        self.listeners.iter().map(|listener| value(listener)).sum()
-    }
-
-    pub(crate) fn counts(&self) -> GroupCounts {
-        let counts = [
-            self.sum(|metrics| metrics.sessions.get()),
-            self.router.len() as u64,
-            self.sum(ListenerMetrics::messages_in),
-            self.sum(ListenerMetrics::messages_out),
-            self.sum(ListenerMetrics::messages_dropped),
-            self.sum(|metrics| metrics.queue_messages.get()),
-        ];
-        (Arc::clone(&self.name), counts)
-    }
-
-    fn publish(&self, others: &[GroupCounts], started: Instant, now: Instant) {
+    fn publish(&self, started: Instant, now: Instant) {
+        let sum = |value: fn(&ListenerMetrics) -> u64| -> u64 {
+            self.listeners.iter().map(|listener| value(listener)).sum()
+        };
         let publish_value = |name: &str, value: &dyn Display| self.publish_value(name, value, now);
         publish_value("version", &env!("CARGO_PKG_VERSION"));
         publish_value("uptime", &now.duration_since(started).as_secs());
-        let others = others.iter().filter(|(name, _)| *name == self.name);
-        for (index, own) in self.counts().1.into_iter().enumerate() {
-            let sum = others.clone().fold(own, |sum, other| sum + other.1[index]);
-            publish_value(COUNT_TOPICS[index], &sum);
-        }
-        // Every shard has all retained messages.
-        let retained = self.sum(|metrics| metrics.retained_messages.get());
-        publish_value("messages/retained", &retained);
+        publish_value("clients/connected", &sum(|metrics| metrics.sessions.get()));
+        publish_value("subscriptions", &self.router.len());
+        publish_value("messages/received", &sum(ListenerMetrics::messages_in));
+        publish_value("messages/sent", &sum(ListenerMetrics::messages_out));
+        publish_value("messages/dropped", &sum(ListenerMetrics::messages_dropped));
+        publish_value(
+            "messages/queued",
+            &sum(|metrics| metrics.queue_messages.get()),
+        );
+        publish_value(
+            "messages/retained",
+            &sum(|metrics| metrics.retained_messages.get()),
+        );
     }
 
     fn publish_value(&self, name: &str, value: &dyn Display, now: Instant) {
@@ -103,10 +77,7 @@ impl SysTopics {
         let message = Arc::new(Message::new(publish, now));
         // If the retained quota is exhausted, still publish to current subscribers.
         let _: Result<_, RetainedQuotaExceeded> = self.router.retained().set(&message, now);
-        // In a cluster, each shard publishes to its own subscribers.
-        let context = PublishContext {
-            ..PublishContext::default()
-        };
+        let context = PublishContext::default();
         self.router.publish(topic.as_bytes(), context, || message);
     }
 }

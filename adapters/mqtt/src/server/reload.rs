@@ -54,7 +54,7 @@ impl MqttServer {
                 .any(|handle| is_unchanged(handle, context));
             sockets.push(match unchanged {
                 true => None,
-                false => Some(BoundSocket::new(context, || None)?),
+                false => Some(BoundSocket::new(&context.config, None)?),
             });
         }
         Ok(PreparedConfig {
@@ -71,8 +71,7 @@ impl MqttServer {
 /// Returns whether `handle` is the same listener at the same address.
 fn is_unchanged(handle: &ListenerHandle, context: &ServerContext<IngressRoutes>) -> bool {
     let current = handle.state.current();
-    current.name == context.name
-        && (current.config.bind == context.config.bind || !context.role.has_socket())
+    current.name == context.name && current.config.bind == context.config.bind
 }
 
 impl PreparedConfig {
@@ -97,7 +96,7 @@ impl PreparedConfig {
         let mut previous = std::mem::take(&mut *listeners);
         let mut acl_changed = false;
         for (context, socket) in self.contexts.into_iter().zip(self.sockets) {
-            context.role.set_limits(&context.admission, &context.limits);
+            context.admission.set_limits(&context.limits);
             let index = previous
                 .iter()
                 .position(|handle| handle.state.current().name == context.name);

@@ -16,6 +16,7 @@ use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
 use super::tenants::Tenants;
+use crate::broker::GroupHandle;
 use crate::broker::acl::RecentRules;
 use crate::broker::io::{
     self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
@@ -23,8 +24,7 @@ use crate::broker::io::{
 use crate::broker::replies::PendingReplies;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
-use crate::broker::sys::{self, SysTopics};
-use crate::broker::{GroupHandle, ListenerRole, is_primary, is_shard};
+use crate::broker::sys::SysTopics;
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
@@ -44,11 +44,6 @@ pub(super) struct ServerState {
     pub(super) tenants: Tenants,
     /// Whether there is a store.
     durable: bool,
-    /// Whether this server answers the routes' requests for retained messages. All shards of a
-    /// cluster have the same ones, so only one does.
-    pub(super) resends_retained: bool,
-    /// Whether this is one of the shards of a cluster.
-    is_shard: bool,
     groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
     /// The active listeners, in configuration order.
     listeners: Mutex<Vec<ListenerHandle>>,
@@ -59,7 +54,7 @@ pub(super) struct ServerState {
 #[derive(Debug)]
 pub(super) struct ListenerHandle {
     pub(super) state: Arc<ListenerState<IngressRoutes>>,
-    pub(super) address: Option<Bind>,
+    pub(super) address: Bind,
     /// Closes the listening socket.
     pub(super) closing: CancellationToken,
 }
@@ -123,8 +118,6 @@ impl ServerState {
             sessions: Arc::new(sessions),
             tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
-            resends_retained: is_primary(cx),
-            is_shard: is_shard(cx),
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
@@ -153,24 +146,14 @@ impl ServerState {
         }
     }
 
-    /// Publishes the `$SYS` topics until `stop` is cancelled.
-    pub(super) async fn publish_sys_topics(self: Arc<Self>, stop: CancellationToken) {
-        let groups = || self.sys_topics();
-        let publish = async {
-            sys::run(groups, || std::future::ready(Vec::new())).await;
-        };
-        stop.run_until_cancelled(publish).await;
-    }
-
     /// Returns a `$SYS` publisher for each listener group that enables one.
-    fn sys_topics(&self) -> Vec<SysTopics> {
+    pub(super) fn sys_topics(&self) -> Vec<SysTopics> {
         let contexts = self.current_contexts();
         let describe = |group: &ListenerGroup| {
             let members = contexts.iter();
             let members = members.filter(|member| Arc::ptr_eq(&member.router, &group.router));
             let is_enabled = (members.clone()).any(|member| member.config.options.mqtt.sys_topics);
             is_enabled.then(|| SysTopics {
-                name: Arc::clone(&group.name),
                 router: Arc::clone(&group.router),
                 listeners: members.map(|member| Arc::clone(&member.metrics)).collect(),
             })
@@ -239,10 +222,6 @@ impl ServerState {
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
                 tenant,
-                role: previous.map_or_else(
-                    || ListenerRole::new(cx, &listener.name),
-                    |previous| previous.role.clone(),
-                ),
                 admission: previous.map_or_else(
                     || Admission::new(&config.limits),
                     |previous| Arc::clone(&previous.admission),
@@ -260,9 +239,7 @@ impl ServerState {
                 handlers: Arc::new(routes),
                 durable: self.durable,
                 can_deliver: !listener.options.mqtt.routes_only
-                    || config.egress.iter().any(same_group)
-                    // A route on another shard may deliver here.
-                    || self.is_shard,
+                    || config.egress.iter().any(same_group),
                 limits: config.limits.clone(),
                 config: listener.clone(),
                 state: Weak::new(),
@@ -311,7 +288,6 @@ impl ServerState {
                     budget: Arc::clone(budget),
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
-                    is_sharded: self.is_shard,
                 };
                 let router = Router::new(retained, shares);
                 ListenerGroup {

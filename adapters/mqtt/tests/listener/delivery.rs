@@ -7,7 +7,7 @@ use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
 use weida_bridge::metrics::RetryCause;
 use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
-use weida_mqtt::codec::{Ack, ClientId, Packet, Publish, QoS, ReasonCode};
+use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
 
 use crate::common::{
@@ -430,8 +430,7 @@ async fn stalled_worker_does_not_hold_up_its_group() {
     let job = receive(&mut busy, 0..1).await;
     let mut idle = route.clean_subscriber("idle", "$share/g/jobs").await;
     advance_clock(STALL_TIME).await;
-    // The route's shard learns of the stall from a periodic report.
-    busy.assert_silent_for(QUIET_PERIOD * 3).await;
+    busy.assert_silent_for(QUIET_PERIOD).await;
     route.send("jobs", 1..10, 1).await;
     consume(&mut idle, 1..10).await;
     busy.acknowledge(&job[0]).await;

@@ -16,6 +16,7 @@ mod durable;
 mod events;
 mod exactly_once;
 mod exchange;
+mod failover;
 mod flow;
 mod isolation;
 mod malformed;

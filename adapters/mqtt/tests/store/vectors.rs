@@ -46,7 +46,6 @@ fn message(topic: &'static str, payload: &'static [u8], flags: u8) -> MessageRow
         correlation_data: None,
         user_properties: Vec::new(),
         publisher: None,
-        version: None,
     }
 }
 
@@ -207,7 +206,6 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
     let will = WillRow {
         delay_secs: 30,
         lifetime_secs: Some(60),
-        alive_at: None,
         message: message("gone", b"x", 3),
     };
     assert_encoding(

@@ -1,4 +1,4 @@
-//! The listening socket: a TCP port or a Unix domain socket. A shard accepts channels instead.
+//! The listening socket: a TCP port or a Unix domain socket.
 
 use std::fs;
 use std::io;
@@ -25,12 +25,6 @@ pub(super) enum Acceptor {
     Tcp(TcpListener),
     /// The file is `None` for an inherited socket, which this process does not remove.
     Unix(UnixListener, Option<SocketFile>),
-}
-
-/// A new connection.
-#[derive(Debug)]
-pub(crate) enum Accepted {
-    Client(Stream, ClientAddr),
 }
 
 impl Acceptor {
@@ -79,14 +73,11 @@ impl Acceptor {
     /// # Cancel safety
     ///
     /// Cancel safe.
-    pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
+    pub(super) async fn accept(&self) -> io::Result<(Stream, ClientAddr)> {
         match self {
             Self::Tcp(listener) => {
                 let (socket, remote) = listener.accept().await?;
-                Ok(Accepted::Client(
-                    Stream::Plain(socket),
-                    ClientAddr::Net(remote),
-                ))
+                Ok((Stream::Plain(socket), ClientAddr::Net(remote)))
             }
             Self::Unix(listener, _) => {
                 let (socket, _) = listener.accept().await?;
@@ -95,7 +86,7 @@ impl Acceptor {
                 let peer = ClientAddr::Local {
                     uid: socket.peer_cred().map_err(aborted)?.uid(),
                 };
-                Ok(Accepted::Client(Stream::Unix(socket), peer))
+                Ok((Stream::Unix(socket), peer))
             }
         }
     }
@@ -187,13 +178,12 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_sockets_inherit_nodelay_and_keepalive() {
-        let mut acceptor =
-            Acceptor::open(&Bind::Ip(SocketAddr::from(([127, 0, 0, 1], 0)))).unwrap();
+        let acceptor = Acceptor::open(&Bind::Ip(SocketAddr::from(([127, 0, 0, 1], 0)))).unwrap();
         let Bind::Ip(addr) = acceptor.local_addr().unwrap() else {
             panic!("expected an IP address");
         };
         let _client = tokio::net::TcpStream::connect(addr).await.unwrap();
-        let Accepted::Client(Stream::Plain(accepted), _) = acceptor.accept().await.unwrap() else {
+        let (Stream::Plain(accepted), _) = acceptor.accept().await.unwrap() else {
             panic!("expected a plain TCP stream");
         };
         assert!(accepted.nodelay().unwrap());

@@ -266,11 +266,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             self.charge_budget()?;
             self.check_timers()?;
-            if self.client_handle.is_draining()
-                && self.acks.queue.len() + self.deferred_acks.len() == 0
-            {
-                return Err(DisconnectRequest::Shutdown.into());
-            }
             if self.should_yield {
                 // Let the queue's consumer run before more is read.
                 self.should_yield = false;
@@ -290,7 +285,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Decodes buffered packets, reading once first if there are none. Returns whether it made
     /// progress.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
-        let _was_drained = std::mem::take(&mut self.is_input_drained);
+        self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
         }
@@ -313,7 +308,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                     ));
                 }
                 Poll::Ready(Ok(1..)) => self.client_handle.activity.touch(self.now),
-                Poll::Ready(_) => return Err(CloseReason::LOST),
+                Poll::Ready(Ok(0) | Err(_)) => return Err(CloseReason::LOST),
             }
         }
         self.has_buffered_input = true;
@@ -454,7 +449,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
             || self.rate_limiter.paused_until().is_some()
             || self.pacing.is_paused()
-            || self.client_handle.is_draining()
     }
 
     /// Returns the number of unacknowledged publishes at which reading pauses. This bounds clients

@@ -14,7 +14,6 @@ use weida_net::ServerTls;
 use super::handler::PublishHandlerFactory;
 use super::listener_state::ListenerState;
 use super::tenant::TenantShare;
-use crate::broker::ListenerRole;
 use crate::broker::acl::{AccessDenied, Permissions, RecentRules, ResponseTopics};
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
 use crate::broker::router::Router;
@@ -44,7 +43,6 @@ pub(crate) struct ServerContext<I> {
     pub(crate) router: Arc<Router>,
     pub(crate) sessions: Arc<SessionTable>,
     pub(crate) tenant: Arc<TenantShare>,
-    pub(crate) role: ListenerRole,
     pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
     pub(crate) recent_rules: RecentRules,

@@ -95,9 +95,8 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// a full route.
     fn drop_deadline(&self) -> Option<Instant>;
 
-    /// Returns whether reading should pause because the QoS 0 buffer is full, or too many publishes
-    /// wait for other shards. This ends when a route or shard accepts messages, or at
-    /// [`drop_deadline`](Self::drop_deadline).
+    /// Returns whether reading should pause because the QoS 0 buffer is full. This ends when a
+    /// route accepts messages, or at [`drop_deadline`](Self::drop_deadline).
     fn is_full(&self) -> bool;
 
     /// Returns the number of bytes that are waiting for full routes.

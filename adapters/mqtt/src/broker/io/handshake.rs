@@ -13,7 +13,6 @@ mod transport;
 use std::future::pending;
 use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug};
@@ -21,8 +20,7 @@ use weida_bridge::access::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;
-pub(crate) use self::teardown::ServedClient;
-use self::teardown::{AdmittedClient, SessionGaugeGuard};
+use self::teardown::{AdmittedClient, ServedClient, SessionGaugeGuard};
 use super::close::close;
 use super::connection::{ConnectionDriver, ServedConnection};
 use super::context::ServerContext;
@@ -41,7 +39,7 @@ use crate::state::{AcceptParams, Connection};
 /// Serves one accepted connection until it ends. The handshake logs in `span`.
 ///
 /// This is not an `async fn`, whose future would keep space for the arguments.
-pub(crate) fn serve_connection<I: PublishHandlerFactory>(
+pub(super) fn serve_connection<I: PublishHandlerFactory>(
     server: Arc<ServerContext<I>>,
     stream: Stream,
     remote: ClientAddr,
@@ -49,11 +47,11 @@ pub(crate) fn serve_connection<I: PublishHandlerFactory>(
     span: Span,
 ) -> impl Future<Output = ()> {
     let handshake = async move {
-        let started_at = Instant::now();
         // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
         let address = remote.ip().filter(|_| !server.is_proxy(remote));
         let permit = server.admission.admit(address);
-        let (handshake, eviction) = (Handshake::new(&server, started_at), evicted(&permit));
+        let handshake = Handshake::new(&server);
+        let eviction = evicted(&permit);
         let admitted = tokio::select! {
             biased;
             admitted = handshake.run(stream, remote, permit, &stop) => admitted,
@@ -79,7 +77,7 @@ pub(crate) fn serve_connection<I: PublishHandlerFactory>(
 }
 
 /// Returns a future that completes if the connection has a permit and is evicted.
-pub(crate) fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output = ()> + use<> {
+fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output = ()> + use<> {
     let eviction = permit.as_ref().ok().map(Permit::evicted);
     async {
         match eviction {
@@ -90,23 +88,24 @@ pub(crate) fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output
 }
 
 /// A connection whose handshake is in progress.
-pub(crate) struct Handshake<'a, I> {
-    pub(crate) server: &'a Arc<ServerContext<I>>,
-    pub(crate) started_at: Instant,
-    pub(crate) deadline: Instant,
-    pub(crate) read: ReadBuffer,
+struct Handshake<'a, I> {
+    server: &'a Arc<ServerContext<I>>,
+    started_at: Instant,
+    deadline: Instant,
+    read: ReadBuffer,
     connection: Connection,
     /// The SCRAM server-final message, to be sent in CONNACK.
     server_proof: Option<bytes::Bytes>,
     /// The client's address, once any PROXY header has been read.
     remote: Option<ClientAddr>,
-    pub(crate) tls: Option<Box<TlsClient>>,
+    tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
 }
 
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
-    pub(crate) fn new(server: &'a Arc<ServerContext<I>>, started_at: Instant) -> Self {
+    fn new(server: &'a Arc<ServerContext<I>>) -> Self {
+        let started_at = Instant::now();
         let deadline = started_at + server.config.handshake_timeout();
         let connection = Connection::new(Arc::clone(&server.protocol_limits), deadline.into_std());
         Self {
@@ -122,27 +121,21 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         }
     }
 
-    /// Opens the transport and reads CONNECT. Also returns the client's address, and the slot of a
-    /// connection without a permit.
-    pub(crate) async fn receive(
-        &mut self,
+    /// Opens the transport, reads CONNECT, and admits or refuses the client.
+    async fn run(
+        mut self,
         stream: Stream,
         remote: ClientAddr,
-        permit: &mut Result<Permit, AdmitError>,
+        mut permit: Result<Permit, AdmitError>,
         stop: &CancellationToken,
-    ) -> Option<(
-        Stream,
-        ClientAddr,
-        Box<Connect>,
-        Option<OwnedSemaphorePermit>,
-    )> {
-        let transport = timeout_at(self.deadline, self.open(stream, remote, permit)).await;
+    ) -> Option<(ServedConnection<I>, AdmittedClient)> {
+        let transport = timeout_at(self.deadline, self.open(stream, remote, &mut permit)).await;
         let Ok(transport) = transport else {
             self.server
                 .count_rejected_connect(RejectionCause::Malformed);
             return None;
         };
-        let (mut stream, remote, rejection_slot) = transport?;
+        let (mut stream, remote, _rejection_slot) = transport?;
         self.remote = Some(remote);
         let connect = tokio::select! {
             biased;
@@ -163,18 +156,6 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
                 }
             },
         };
-        Some((stream, remote, connect, rejection_slot))
-    }
-
-    pub(crate) async fn run(
-        mut self,
-        stream: Stream,
-        remote: ClientAddr,
-        mut permit: Result<Permit, AdmitError>,
-        stop: &CancellationToken,
-    ) -> Option<(ServedConnection<I>, AdmittedClient)> {
-        let (mut stream, remote, connect, _rejection_slot) =
-            self.receive(stream, remote, &mut permit, stop).await?;
         let rejection = match &permit {
             Ok(slot) => match self.admit(&mut stream, remote, &connect, stop, slot).await {
                 Ok(admitted) => {
@@ -249,7 +230,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
     }
 
     /// Sends a negative CONNACK if the version has one, and closes.
-    pub(crate) async fn refuse(
+    async fn refuse(
         &mut self,
         stream: Stream,
         rejection: impl Into<Option<ConnectRejection>>,

@@ -12,12 +12,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, info_span, warn};
 use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
-use super::acceptor::{Accepted, Acceptor};
-use super::context::ServerContext;
+use super::acceptor::Acceptor;
 use super::handler::PublishHandlerFactory;
 use super::handshake::serve_connection;
 use super::listener_state::ListenerState;
-use crate::config::Bind;
+use crate::config::{Bind, Listener};
 use crate::error::RunError;
 
 /// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
@@ -32,19 +31,17 @@ const REAP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct BoundSocket {
     acceptor: Acceptor,
-    /// The bound address, including a port that the system chose. A shard has none.
-    pub(crate) addr: Option<Bind>,
+    /// The bound address, including a port that the system chose.
+    pub(crate) addr: Bind,
 }
 
 impl BoundSocket {
-    /// Binds the listener's address, unless the service manager has passed a socket for it. A shard
-    /// offers the listener to the front ends instead.
-    pub(crate) fn new<I>(
-        server: &ServerContext<I>,
-        inherited: impl FnOnce() -> Option<InheritedSocket>,
+    /// Binds the listener's address, unless the service manager has passed a socket for it.
+    pub(crate) fn new(
+        config: &Listener,
+        inherited: Option<InheritedSocket>,
     ) -> Result<Self, ComponentError> {
-        let config = &server.config;
-        let acceptor = match inherited() {
+        let acceptor = match inherited {
             Some(socket) => Acceptor::inherited(socket),
             None => Acceptor::open(&config.bind),
         };
@@ -52,10 +49,7 @@ impl BoundSocket {
         match bound {
             Ok((addr, acceptor)) => {
                 info!(listener = &*config.name, addr = %addr, "listening");
-                Ok(Self {
-                    acceptor,
-                    addr: Some(addr),
-                })
+                Ok(Self { acceptor, addr })
             }
             Err(error) => {
                 let (name, bind) = (&config.name, &config.bind);
@@ -100,10 +94,9 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
     ) -> Result<usize, RunError> {
         let Self {
             state,
-            socket: BoundSocket { mut acceptor, .. },
+            socket: BoundSocket { acceptor, .. },
             closing,
         } = self;
-        let drain = state.current().role.drain_timeout(drain);
         let mut connections = JoinSet::new();
         let mut reap_timer = interval(REAP_INTERVAL);
         reap_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -119,7 +112,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             let (max, delay) = {
                 let server = state.current();
                 let max_sessions = server.config.max_sessions();
-                let max_handshakes = server.role.max_handshakes(&server.limits);
+                let max_handshakes = server.limits.max_handshakes.get();
                 let max = max_sessions + max_handshakes + MAX_EXCESS;
                 (max, server.admission.accept_delay())
             };
@@ -152,8 +145,15 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             };
             match accepted {
                 None => break Ok(()),
-                // A reload may have happened during the wait.
-                Some(Ok(accepted)) => spawn(&mut connections, state.current(), accepted, &stop),
+                Some(Ok((stream, remote))) => {
+                    // A reload may have happened during the wait.
+                    let server = state.current();
+                    server.metrics.accepted.add(1);
+                    // Behind a load balancer, the handshake records the client's address.
+                    let addr = (!server.is_proxy(remote)).then(|| field::display(remote));
+                    let span = info_span!("connection", listener = %server.name, addr);
+                    connections.spawn(serve_connection(server, stream, remote, stop.clone(), span));
+                }
                 Some(Err(source)) => {
                     let server = state.current();
                     let retry = AcceptRetry::after(&source);
@@ -203,27 +203,6 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
         };
         connections.shutdown().await;
         result.map(|()| aborted)
-    }
-}
-
-/// Starts the task of a new connection.
-pub(crate) fn spawn<I: PublishHandlerFactory>(
-    connections: &mut JoinSet<()>,
-    server: Arc<ServerContext<I>>,
-    accepted: Accepted,
-    stop: &CancellationToken,
-) {
-    // Behind a load balancer or a front end, the handshake records the client's address.
-    let addr = match accepted {
-        Accepted::Client(_, remote) => (!server.is_proxy(remote)).then(|| field::display(remote)),
-    };
-    let span = info_span!("connection", listener = %server.name, addr);
-    let stop = stop.clone();
-    match accepted {
-        Accepted::Client(stream, remote) => {
-            server.metrics.accepted.add(1);
-            connections.spawn(serve_connection(server, stream, remote, stop, span));
-        }
     }
 }
 

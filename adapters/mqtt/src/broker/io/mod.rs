@@ -7,7 +7,7 @@ mod close;
 mod connection;
 mod context;
 mod handler;
-pub(super) mod handshake;
+mod handshake;
 mod listener;
 mod listener_state;
 mod login_watch;

@@ -21,8 +21,6 @@ pub(crate) struct ConnectRejection {
     pub(super) cause: RejectionCause,
     /// Why a login failed. It is only logged.
     pub(super) detail: Option<&'static str>,
-    /// The cause for the log and the admin API, which may be more specific than the metric's.
-    label: &'static str,
 }
 
 impl ConnectRejection {
@@ -37,7 +35,6 @@ impl ConnectRejection {
             reason,
             cause,
             detail: None,
-            label: cause.as_str(),
         }
     }
 
@@ -57,7 +54,7 @@ impl ConnectRejection {
             .and_then(ClientCertificate::subject)
             .map(Untrusted);
         info!(
-            cause = self.label,
+            cause = self.cause.as_str(),
             code = %HexCode(self.reason),
             reason = self.detail,
             claimed_user = user.as_ref().map(tracing::field::debug),
@@ -88,7 +85,7 @@ impl<I> ServerContext<I> {
             client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
             address: remote.map(|remote| remote.to_string()),
             response: Some(HexCode(rejection.reason).to_string()),
-            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.label)
+            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
         });
     }
 

@@ -23,31 +23,24 @@ use crate::broker::store::{LoadedState, StoredRetained, StoredSession, group_has
 use crate::codec::{Publish, SubscriptionId, TopicFilter};
 
 /// Minimum delay of wills after a start, which gives the clients time to reconnect.
-pub(super) const WILL_GRACE_SECS: u32 = 30;
+const WILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Restores the sessions, shared subscriptions and retained messages in `loaded`.
 ///
-/// A shard deletes the sessions of other shards, which it has after `cluster import`. It keeps the
-/// queue of each shared subscription of which it has a member.
-///
-/// `clock` converts Unix milliseconds to an `Instant`. Returns the queues without a member.
+/// `clock` converts Unix milliseconds to an `Instant`.
 pub(crate) fn restore<I: PublishHandlerFactory>(
     servers: &[Arc<ServerContext<I>>],
     loaded: LoadedState,
     clock: &dyn Fn(u64) -> Instant,
-) -> StoredQueues {
+) {
     let LoadedState {
-        mut sessions,
-        brokers,
+        sessions,
+        brokers: _,
         ownerless,
         shared_queues,
         mut retained,
     } = loaded;
     if let Some(server) = servers.first() {
-        let foreign = sessions.extract_if(.., |session| !server.role.owns(&session.row.client_id));
-        for session in foreign.chain(brokers) {
-            session.delete(&**server.sessions.journal());
-        }
         if !ownerless.is_empty() {
             warn!(
                 code = "MQT010",
@@ -118,7 +111,10 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    shared_queues
+    if let Some(server) = servers.first() {
+        // The remaining queues have no member.
+        shared_queues.delete(&**server.sessions.journal());
+    }
 }
 
 /// A session, with the shared subscription of each of its messages by sequence number.
@@ -228,7 +224,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
                 None => Instant::now() + delay,
             };
             let will = PendingWill::new(Arc::clone(&owner), will_from_row(will)?);
-            let earliest = Instant::now() + Duration::from_secs(WILL_GRACE_SECS.into());
+            let earliest = Instant::now() + WILL_GRACE_PERIOD;
             Some((due.max(earliest), will))
         });
         let session = Arc::clone(owner.session());

@@ -1,4 +1,4 @@
-//! The transport of a client connection: TCP, Unix socket, TLS, WebSocket or a front end's channel.
+//! The transport of a client connection: TCP, Unix socket, TLS or WebSocket.
 
 use std::io::{self, Cursor};
 use std::pin::Pin;

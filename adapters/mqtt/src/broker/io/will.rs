@@ -84,7 +84,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
         };
         let topic = will.topic.as_bytes();
         let delivered = server.router.publish(topic, publication, || message);
-        receivers += delivered.matched + usize::from(delivered.is_forwarded());
+        receivers += delivered.matched;
     }
     count_result(match receivers {
         0 => dispatched.result(),

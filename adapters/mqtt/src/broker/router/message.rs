@@ -1,7 +1,6 @@
 //! A published message, shared by all its copies.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -20,8 +19,6 @@ pub(crate) struct Message {
     cost: usize,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
-    /// Orders the retained messages of a topic across the shards of a cluster. Otherwise 0.
-    version: AtomicU64,
     /// The payload's charge against the memory budget.
     pub(crate) charge: PayloadCharge,
 }
@@ -56,7 +53,6 @@ impl Message {
             expires_at,
             cost,
             stored: OnceLock::new(),
-            version: AtomicU64::new(0),
             charge: PayloadCharge::default(),
         }
     }
@@ -69,14 +65,6 @@ impl Message {
     /// Returns the location in the store, if any.
     pub(crate) fn stored(&self) -> Option<ContentLocation> {
         self.stored.get().copied()
-    }
-
-    pub(crate) fn version(&self) -> u64 {
-        self.version.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_version(&self, version: u64) {
-        self.version.store(version, Ordering::Relaxed);
     }
 
     pub(crate) fn topic(&self) -> &TopicName {

@@ -3,7 +3,7 @@
 //!
 //! A publish reads an immutable snapshot of the subscription trie, and a subscribe replaces the
 //! snapshot, so publishers never wait for subscription changes. Copies are pushed directly into the
-//! sessions' queues. In a cluster, a publish is also forwarded to the other shards (see `cluster`).
+//! sessions' queues.
 
 mod cow_map;
 mod message;
@@ -30,11 +30,10 @@ pub(crate) use retained::{
     Cursor as RetainedCursor, RetainedMessages, RetainedQuota, RetainedQuotaExceeded, WalkStatus,
 };
 pub(crate) use settlement::{
-    DeliveryTicket, FanOutTracker, OVERDUE_AFTER, QueueOutcome, QueueOutcomes, Recipient,
-    Settlement, SettlementStatus,
+    DeliveryTicket, FanOutTracker, QueueOutcome, QueueOutcomes, Recipient, Settlement,
+    SettlementStatus,
 };
-use shared::Dispatch;
-pub(super) use shared::SharedSubscriptions;
+use shared::{Dispatch, SharedSubscriptions};
 pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
@@ -48,7 +47,7 @@ use crate::codec::{
 };
 
 /// Prefix of a shared subscription's filter.
-pub(super) const SHARE_PREFIX: &[u8] = b"$share/";
+const SHARE_PREFIX: &[u8] = b"$share/";
 /// Maximum number of subscription identifiers in one copy. They are not charged to the memory
 /// budget, and a client can make thousands of its filters match one topic.
 const MAX_SUBSCRIPTION_IDS: usize = 128;
@@ -78,8 +77,8 @@ pub(crate) struct Router {
     trie: ArcSwap<Trie<Subscription>>,
     /// Serializes writers of `trie`.
     write_lock: Mutex<()>,
-    pub(super) shares: SharedSubscriptions,
-    pub(super) retained: RetainedMessages,
+    shares: SharedSubscriptions,
+    retained: RetainedMessages,
     waiting_sinks: WaitingSinks,
 }
 
@@ -140,13 +139,6 @@ pub(crate) struct FanOutResult {
     pub(crate) commit: JournalToken,
 }
 
-impl FanOutResult {
-    /// Returns whether a result from other shards is to follow.
-    pub(crate) const fn is_forwarded(&self) -> bool {
-        false
-    }
-}
-
 impl Router {
     pub(crate) fn new(retained: RetainedMessages, shares: ShareSettings) -> Self {
         Self {
@@ -156,11 +148,6 @@ impl Router {
             retained,
             waiting_sinks: WaitingSinks::default(),
         }
-    }
-
-    /// Returns whether this is the router of one shard of a cluster.
-    pub(crate) const fn is_sharded(&self) -> bool {
-        self.shares.settings.is_sharded
     }
 
     /// Returns the route sinks that wait for a subscriber or for queue space.
@@ -221,13 +208,13 @@ impl Router {
         for filter in filters {
             if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
-            } else if let Some(_removed) = trie.remove(filter, session.number()) {
+            } else {
+                trie.remove(filter, session.number());
             }
         }
         self.trie.store(Arc::new(trie));
         for filter in shared {
-            let keeps_queue = false;
-            if self.shares.leave(filter, session, keeps_queue) {}
+            self.shares.leave(filter, session);
         }
         self.waiting_sinks.notify();
     }
@@ -268,19 +255,14 @@ impl Router {
         self.trie.load().len() + self.shares.len()
     }
 
-    /// Returns whether there may be more than one subscription. A shared one counts once.
+    /// Returns whether there is more than one subscription. A shared one counts once.
     pub(crate) fn has_several_subscriptions(&self) -> bool {
-        self.trie.load().len() + self.shares.trie().len() > 1 || self.has_remote_subscribers()
+        self.trie.load().len() + self.shares.trie().len() > 1
     }
 
-    /// Returns whether there may be more than one subscription or member of a shared one.
+    /// Returns whether there is more than one subscription or member of a shared one.
     pub(crate) fn has_several_subscribers(&self) -> bool {
-        self.len() > 1 || self.has_remote_subscribers()
-    }
-
-    /// Returns whether other shards have subscribers. Their number is unknown.
-    fn has_remote_subscribers(&self) -> bool {
-        false
+        self.len() > 1
     }
 
     /// Queues one copy for each matching session and each matching shared subscription. If one of
@@ -319,7 +301,7 @@ impl Router {
             result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
-        if shares.len() > 0 && !self.is_sharded() {
+        if shares.len() > 0 {
             shares.visit(topic, |groups| {
                 groups
                     .iter()
@@ -359,15 +341,15 @@ impl Router {
 }
 
 /// The state of one fan-out.
-pub(super) struct FanOut<'a, M> {
+struct FanOut<'a, M> {
     message: Option<Arc<Message>>,
     make_message: Option<M>,
-    pub(super) context: PublishContext<'a>,
-    pub(super) result: FanOutResult,
+    context: PublishContext<'a>,
+    result: FanOutResult,
 }
 
 impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
-    pub(super) fn message(&mut self) -> Option<&Arc<Message>> {
+    fn message(&mut self) -> Option<&Arc<Message>> {
         if let Some(make_message) = self.make_message.take() {
             self.message = Some(make_message());
         }
@@ -382,7 +364,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
     }
 
     /// Offers the message to a shared subscription.
-    pub(super) fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
+    fn deliver_shared(&mut self, group: &Arc<ShareGroup>) {
         let Some(message) = self.message().cloned() else {
             return;
         };

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::Message;
 use crate::broker::auth::ClientLogin;
 use crate::broker::quota::Quota;
-use crate::broker::session::{Journal, JournalToken, RetainedChange, StoreHealth};
+use crate::broker::session::{Journal, JournalToken, RetainedChange};
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
 
@@ -29,7 +29,7 @@ const MAX_DELETIONS: usize = 4096;
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
 pub(crate) struct RetainedMessages {
-    pub(in crate::broker) index: Mutex<Index>,
+    index: Mutex<Index>,
     quota: Arc<RetainedQuota>,
     metrics: Arc<ListenerMetrics>,
     /// Name of the listener group in the journal.
@@ -38,11 +38,10 @@ pub(crate) struct RetainedMessages {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Index {
-    /// In a cluster, this includes the tombstones, which have no payload.
-    pub(in crate::broker) messages: BTreeMap<TopicName, RetainedEntry>,
+struct Index {
+    messages: BTreeMap<TopicName, RetainedEntry>,
     /// The topics in `messages` that subscribers do not receive.
-    pub(in crate::broker) withheld: BTreeSet<TopicName>,
+    withheld: BTreeSet<TopicName>,
     /// Whether the store has messages that exceeded the quota on restore and are missing here.
     has_unloaded: bool,
     /// Messages with an expiry, earliest first.
@@ -53,18 +52,13 @@ pub(in crate::broker) struct Index {
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::broker) struct RetainedEntry {
-    pub(in crate::broker) message: Arc<Message>,
+struct RetainedEntry {
+    message: Arc<Message>,
     /// `None` unless a client published the message.
-    pub(in crate::broker) publisher: Option<ClientLogin>,
+    publisher: Option<ClientLogin>,
 }
 
 impl RetainedEntry {
-    /// Returns the entry unless it is a tombstone.
-    fn live(&self) -> Option<&Self> {
-        (!self.message.publish().payload.is_empty()).then_some(self)
-    }
-
     /// Returns the size that counts against the quota. The claims of a token can be large.
     fn cost(&self) -> usize {
         let publishers = self.publisher.iter();
@@ -85,8 +79,6 @@ pub(crate) struct Cursor {
     prefix: TopicName,
     /// The last topic examined.
     after: Option<TopicName>,
-    /// Whether a cluster's recent deletions are included, as messages without a payload.
-    pub(crate) has_tombstones: bool,
 }
 
 /// The reason why a [`RetainedMessages::walk`] stopped.
@@ -98,22 +90,6 @@ pub(crate) enum WalkStatus {
     Full,
     /// No matching messages are left.
     End,
-}
-
-impl Index {
-    /// Returns whether other shards of a cluster have the same messages.
-    const fn is_shared(&self) -> bool {
-        false
-    }
-
-    /// Returns the entry that remains of a deletion, or of a message that is removed.
-    fn tombstone(&self, _message: &Message) -> Option<RetainedEntry> {
-        let message = None.filter(|_| self.is_shared());
-        message.map(|message| RetainedEntry {
-            message,
-            publisher: None,
-        })
-    }
 }
 
 impl RetainedMessages {
@@ -164,8 +140,7 @@ impl RetainedMessages {
             message: Arc::clone(message),
             publisher,
         };
-        let is_replica = index.is_shared();
-        let restored = self.replace(&mut index, message.topic(), Some(entry), is_replica);
+        let restored = self.replace(&mut index, message.topic(), Some(entry));
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
     }
@@ -192,27 +167,18 @@ impl RetainedMessages {
         publisher: Option<&ClientLogin>,
         now: Instant,
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
-        self.change(message, publisher, false, now)
-    }
-
-    pub(in crate::broker) fn change(
-        &self,
-        message: &Arc<Message>,
-        publisher: Option<&ClientLogin>,
-        is_replica: bool,
-        now: Instant,
-    ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
-        let entry = match message.publish().payload.is_empty() {
-            true => index.tombstone(message),
-            false => Some(RetainedEntry {
+        let entry = if message.publish().payload.is_empty() {
+            None
+        } else {
+            Some(RetainedEntry {
                 message: Arc::clone(message),
                 publisher: publisher.cloned(),
-            }),
+            })
         };
         let replaces = loop {
-            match self.replace(&mut index, message.topic(), entry.clone(), is_replica) {
+            match self.replace(&mut index, message.topic(), entry.clone()) {
                 Ok(replaces) => break replaces,
                 Err(exceeded) => {
                     let withheld = index.withheld.first().cloned().ok_or(exceeded)?;
@@ -245,7 +211,7 @@ impl RetainedMessages {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
         let hash = index.hasher.hash_one(topic.as_bytes());
-        match index.messages.get(topic).and_then(RetainedEntry::live) {
+        match index.messages.get(topic) {
             Some(entry) => !index.withheld.contains(topic) && is_current(&entry.message),
             None => index.deletions.contains(&hash),
         }
@@ -262,9 +228,6 @@ impl RetainedMessages {
         if topic.as_bytes().starts_with(b"$SYS/") {
             return JournalToken::COMMITTED;
         }
-        // A full store accepts a deletion, but no tombstone.
-        let has_space = || self.journal.health() != StoreHealth::Full;
-        let new = new.filter(|entry| entry.live().is_some() || has_space());
         self.journal.save_retained(&RetainedChange {
             group: &self.group,
             topic,
@@ -305,8 +268,7 @@ impl RetainedMessages {
                 status = WalkStatus::More;
                 break;
             }
-            let is_visible = cursor.has_tombstones || entry.live().is_some();
-            if is_visible && filter.matches(topic) && !index.withheld.contains(topic) {
+            if filter.matches(topic) && !index.withheld.contains(topic) {
                 if !consume(&entry.message, entry.publisher.as_ref()) {
                     status = WalkStatus::Full;
                     break;
@@ -337,10 +299,8 @@ impl RetainedMessages {
 
     fn remove(&self, index: &mut Index, topic: &TopicName) {
         // A removal cannot fail, and it also removes the `expiries` entry.
-        let removed = index.messages.get(topic);
-        let tombstone = removed.and_then(|entry| index.tombstone(&entry.message));
-        let _: Result<bool, _> = self.replace(index, topic, tombstone.clone(), false);
-        self.persist(topic, tombstone.as_ref(), true);
+        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None);
+        self.persist(topic, None, true);
     }
 
     /// Updates the index, quota and metrics. Returns whether the topic had a message.
@@ -349,11 +309,10 @@ impl RetainedMessages {
         index: &mut Index,
         topic: &TopicName,
         entry: Option<RetainedEntry>,
-        may_exceed_quota: bool,
     ) -> Result<bool, RetainedQuotaExceeded> {
-        let cost = |entry: Option<&RetainedEntry>| Some(entry?.live()?.cost());
-        let (old, new) = (cost(index.messages.get(topic)), cost(entry.as_ref()));
-        self.quota.resize(old, new, may_exceed_quota)?;
+        let old_cost = index.messages.get(topic).map(RetainedEntry::cost);
+        let new_cost = entry.as_ref().map(RetainedEntry::cost);
+        self.quota.resize(old_cost, new_cost)?;
         index.withheld.remove(topic);
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
         let old = match entry {
@@ -369,12 +328,11 @@ impl RetainedMessages {
         }
         let metrics = &self.metrics;
         let replaces = old.is_some();
-        let is_live = |message: &Arc<Message>| !message.publish().payload.is_empty();
-        if let Some(message) = old.filter(is_live) {
+        if let Some(message) = old {
             metrics.retained_messages.sub(1);
             metrics.retained_bytes.sub(message.cost() as u64);
         }
-        if let Some(message) = new.filter(is_live) {
+        if let Some(message) = new {
             metrics.retained_messages.add(1);
             metrics.retained_bytes.add(message.cost() as u64);
         }
@@ -401,7 +359,6 @@ impl Cursor {
         Self {
             prefix: TopicName::parse(literal).unwrap_or_default(),
             after: None,
-            has_tombstones: false,
         }
     }
 }
@@ -427,27 +384,16 @@ impl RetainedQuota {
 
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
     /// grow.
-    fn resize(
-        &self,
-        old: Option<usize>,
-        new: Option<usize>,
-        may_exceed: bool,
-    ) -> Result<(), RetainedQuotaExceeded> {
+    fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
         let added = usize::from(old.is_none() && new.is_some());
         let removed = usize::from(old.is_some() && new.is_none());
         let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
-        if may_exceed {
-            self.messages.add(added);
-        } else if !self.messages.try_add(added) {
+        if !self.messages.try_add(added) {
             return Err(RetainedQuotaExceeded);
         }
         let growth = new_bytes.saturating_sub(old_bytes);
         let limit = self.bytes.limit().min(self.max_stored);
-        if growth > 0
-            && !self
-                .bytes
-                .add_if(growth, |used| may_exceed || used + growth <= limit)
-        {
+        if growth > 0 && !self.bytes.add_if(growth, |used| used + growth <= limit) {
             self.messages.sub(added);
             return Err(RetainedQuotaExceeded);
         }

@@ -5,21 +5,16 @@
 //!
 //! A ticket is *open* until it is resolved or dropped. An open ticket is *awaited* while its
 //! subscriber is responsive, and becomes *overdue* when the subscriber stalls or disconnects. The
-//! route waits only for awaited tickets. In a cluster, one ticket stands for all copies on another
-//! shard.
+//! route waits only for awaited tickets.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 use super::SinkWaker;
-
-/// How long a slow subscriber may keep a message in flight.
-pub(crate) const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 
 // Layout of `Settlement::state`: two 26-bit counters, then flags.
 const COUNT_MASK: u64 = (1 << 26) - 1;
@@ -32,10 +27,6 @@ const LOST: u64 = 1 << 55;
 const SHARED: u64 = 1 << 56;
 const CONGESTED: u64 = 1 << 57;
 const RETRY: u64 = 1 << 58;
-const FORWARDED: u64 = 1 << 59;
-const STORED: u64 = 1 << 60;
-const FULL: u64 = 1 << 61;
-const UNCONFIRMED: u64 = 1 << 62;
 
 /// The receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,7 +131,6 @@ impl<'a> FanOutTracker<'a> {
         let settlement = self.settlement.get_or_init(|| {
             Arc::new(Settlement {
                 state: AtomicU64::new(0),
-                shards: AtomicU32::new(0),
                 overdue: Mutex::default(),
                 waker: Arc::clone(self.waker),
             })
@@ -154,7 +144,6 @@ impl<'a> FanOutTracker<'a> {
             session,
             confirms,
             overdue: false,
-            holds_route: false,
             result: TicketResult::Lost,
         }
     }
@@ -169,8 +158,6 @@ impl<'a> FanOutTracker<'a> {
 #[derive(Debug)]
 pub(crate) struct Settlement {
     state: AtomicU64,
-    /// The number of other shards that may not have stored their copies, or apply backpressure.
-    shards: AtomicU32,
     /// The sessions whose tickets became overdue.
     overdue: Mutex<Vec<u64>>,
     waker: Arc<SinkWaker>,
@@ -179,11 +166,6 @@ pub(crate) struct Settlement {
 impl Settlement {
     pub(crate) fn status(&self) -> SettlementStatus {
         SettlementStatus(self.state.load(Ordering::Acquire))
-    }
-
-    /// Returns whether another shard may not have stored its copies yet, or applies backpressure.
-    pub(crate) fn awaits_shards(&self) -> bool {
-        self.shards.load(Ordering::Acquire) > 0
     }
 
     /// Requests a retry from the sink as soon as no responsive subscriber holds a ticket.
@@ -245,26 +227,6 @@ impl SettlementStatus {
     pub(crate) const fn any_lost(self) -> bool {
         self.0 & LOST != 0
     }
-
-    /// Whether the message went to another shard.
-    pub(crate) const fn any_forwarded(self) -> bool {
-        self.0 & FORWARDED != 0
-    }
-
-    /// Whether another shard has stored a copy.
-    pub(crate) const fn any_stored(self) -> bool {
-        self.0 & STORED != 0
-    }
-
-    /// Whether all queues on another shard were full.
-    pub(crate) const fn any_full(self) -> bool {
-        self.0 & FULL != 0
-    }
-
-    /// Whether another shard may lack the message although it needs it.
-    pub(crate) const fn any_unconfirmed(self) -> bool {
-        self.0 & UNCONFIRMED != 0
-    }
 }
 
 /// A handle that reports the result of one copy to its route. Dropping an unresolved ticket reports
@@ -272,14 +234,12 @@ impl SettlementStatus {
 #[derive(Debug)]
 pub(crate) struct DeliveryTicket {
     settlement: Arc<Settlement>,
-    /// `None` for a shared subscription or another shard.
+    /// `None` for a shared subscription.
     session: Option<NonZeroU64>,
     /// Whether the ticket reports a delivery result. If not, it only applies backpressure to the
     /// route.
     confirms: bool,
     overdue: bool,
-    /// Whether the ticket counts in [`Settlement::shards`].
-    holds_route: bool,
     /// The result to report on drop.
     result: TicketResult,
 }
@@ -307,13 +267,6 @@ impl DeliveryTicket {
     /// Reports that the copy was downgraded to QoS 0, so that no acknowledgement follows.
     pub(crate) fn sent(mut self) {
         self.result = TicketResult::Sent;
-    }
-
-    /// Reports that another shard has stored its copies, and that their subscribers are only slow.
-    pub(crate) fn release_route(&mut self) {
-        if std::mem::take(&mut self.holds_route) {
-            self.settlement.shards.fetch_sub(1, Ordering::AcqRel);
-        }
     }
 
     /// Stops the route from waiting for an unresponsive subscriber. Returns the ticket if a late
@@ -352,7 +305,6 @@ impl Drop for DeliveryTicket {
         } else {
             self.settlement.notify(status);
         }
-        self.release_route();
     }
 }
 

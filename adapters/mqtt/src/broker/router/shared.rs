@@ -38,14 +38,11 @@ pub(crate) struct ShareSettings {
     /// Name of the listener group in the journal.
     pub(crate) group: Arc<str>,
     pub(crate) journal: Arc<dyn Journal>,
-    /// Whether this is one of several shards. Its queues are then always stored, because members on
-    /// other shards outlast it.
-    pub(crate) is_sharded: bool,
 }
 
 /// Queues from the store that belong to no shared subscription yet, with their sequence numbers.
-#[derive(Debug, Default)]
-pub(crate) struct StoredQueues(pub(in crate::broker) HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
+#[derive(Debug)]
+pub(crate) struct StoredQueues(HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
 
 impl StoredQueues {
     /// Keeps new queues from using the sequence numbers of `queues`.
@@ -66,14 +63,13 @@ impl StoredQueues {
 
 /// The shared subscriptions of one listener group.
 #[derive(Debug)]
-pub(in crate::broker) struct SharedSubscriptions {
+pub(super) struct SharedSubscriptions {
     /// Groups by pattern, for publishing.
     trie: ArcSwap<Trie<Arc<ShareGroup>>>,
-    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing. In a cluster, a
-    /// group without members stays here until its queue has moved to another shard.
-    pub(in crate::broker) groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
+    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing.
+    groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
     members: AtomicUsize,
-    pub(in crate::broker) settings: ShareSettings,
+    settings: ShareSettings,
 }
 
 impl SharedSubscriptions {
@@ -92,7 +88,7 @@ impl SharedSubscriptions {
     }
 
     /// Returns a snapshot of the trie.
-    pub(in crate::broker) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
+    pub(super) fn trie(&self) -> arc_swap::Guard<Arc<Trie<Arc<ShareGroup>>>> {
         self.trie.load()
     }
 
@@ -149,34 +145,30 @@ impl SharedSubscriptions {
         Ok(true)
     }
 
-    /// Removes the session from a group, and returns whether it was a member. Removing the last
-    /// member drops the group and its queue, unless `keeps_queue` is set.
-    pub(super) fn leave(&self, filter: &[u8], session: &Session, keeps_queue: bool) -> bool {
+    /// Removes the session from a group. Removing the last member drops the group and its queue.
+    pub(super) fn leave(&self, filter: &[u8], session: &Session) {
         let mut groups = self.groups.lock();
         let Some(group) = groups.get(filter).cloned() else {
-            return false;
+            return;
         };
-        let Some(remaining) = group.leave(session.number(), keeps_queue) else {
-            return false;
+        let Some(remaining) = group.leave(session.number()) else {
+            return;
         };
         self.members.fetch_sub(1, Ordering::Relaxed);
         if remaining == 0 {
-            if !keeps_queue {
-                groups.remove(filter);
-            }
+            groups.remove(filter);
             let mut trie = Trie::clone(&self.trie.load());
             trie.remove(group.pattern(), group.number());
             self.trie.store(Arc::new(trie));
         }
         drop(groups);
         session.shares().remove(&group);
-        true
     }
 }
 
 impl Drop for SharedSubscriptions {
     fn drop(&mut self) {
-        // In a cluster, the process outlives the shard.
+        // The process outlives its sessions when an active gateway becomes a standby.
         self.groups
             .get_mut()
             .values()

@@ -25,7 +25,6 @@ pub(super) fn share_settings(
         budget: crate::broker::session::MemoryBudget::new(1 << 30),
         group: "g".into(),
         journal,
-        is_sharded: false,
     }
 }
 

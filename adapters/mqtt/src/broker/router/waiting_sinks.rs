@@ -68,13 +68,9 @@ impl WaitingSinks {
 
     /// Reports that subscriptions changed or that a queue has space again.
     pub(crate) fn notify(&self) {
-        self.notify_if(|_| true);
-    }
-
-    fn notify_if(&self, is_affected: impl Fn(&SinkWaker) -> bool) {
         let mut waiting = self.waiting.lock();
         self.version.fetch_add(1, Ordering::SeqCst);
-        for sink in waiting.extract_if(.., |sink| is_affected(sink)) {
+        for sink in waiting.drain(..) {
             sink.waiting.store(false, Ordering::SeqCst);
             sink.request_retry();
         }

@@ -26,16 +26,12 @@ pub(crate) struct ConnectionHandle {
     /// Current permissions. A reload may replace them.
     access: ArcSwap<Permissions>,
     close_reason: OnceLock<DisconnectRequest>,
-    is_draining: AtomicBool,
     released: SetOnce<()>,
     /// Updated by the driver and shown in the admin API.
     pub(crate) activity: Activity,
     pub(crate) in_flight: AtomicUsize,
     /// Whether the connection has ended for another reason than a takeover.
     pub(crate) ended_itself: AtomicBool,
-    /// If the connection was lost with a gateway, the last version of a retained message that is
-    /// known to be earlier.
-    pub(crate) silent_at: OnceLock<u64>,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -80,12 +76,10 @@ impl ConnectionHandle {
             info: info.clone(),
             access: ArcSwap::new(Arc::clone(&info.access)),
             close_reason: OnceLock::new(),
-            is_draining: AtomicBool::new(false),
             released: SetOnce::new(),
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
             ended_itself: AtomicBool::new(false),
-            silent_at: OnceLock::new(),
         });
         handle.session.attach(&handle);
         handle
@@ -93,12 +87,6 @@ impl ConnectionHandle {
 
     pub(crate) fn session(&self) -> &Arc<Session> {
         &self.session
-    }
-
-    /// In a cluster, returns the last version that is known to precede the will.
-    pub(crate) fn will_version(&self) -> Option<u64> {
-        let version = self.silent_at.get().copied();
-        version
     }
 
     /// Creates the span for a log line about this connection. Keeping one would cost an idle client
@@ -184,10 +172,6 @@ impl ConnectionHandle {
     pub(crate) fn close(&self, close_reason: DisconnectRequest) {
         let _: Result<(), DisconnectRequest> = self.close_reason.set(close_reason);
         self.session.waker().wake();
-    }
-
-    pub(crate) fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Relaxed)
     }
 
     pub(crate) fn close_reason(&self) -> Option<DisconnectRequest> {

@@ -21,9 +21,6 @@ use crate::broker::router::{ContentLocation, Message, Subscription};
 use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 
-/// A will, and in a cluster the last version that is known to precede it.
-pub(crate) type WillRecord<'a> = (&'a Will, Option<u64>);
-
 /// Persists session changes in order. The default methods store nothing and return committed
 /// tokens.
 pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
@@ -50,7 +47,7 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Saves the session's will, or deletes it for `None`.
-    fn save_will(&self, _: StoredKey, _: Option<WillRecord<'_>>) -> JournalToken {
+    fn save_will(&self, _: StoredKey, _: Option<&Will>) -> JournalToken {
         JournalToken::COMMITTED
     }
 
@@ -371,7 +368,7 @@ impl Persister {
         self.with_session(|journal, session| journal.delete_session(session))
     }
 
-    pub(crate) fn save_will(&self, will: Option<WillRecord<'_>>) -> JournalToken {
+    pub(crate) fn save_will(&self, will: Option<&Will>) -> JournalToken {
         self.with_session(|journal, session| journal.save_will(session, will))
     }
 

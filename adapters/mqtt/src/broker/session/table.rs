@@ -390,9 +390,8 @@ impl SessionTable {
                 .max(1)
         };
         let will = previous_deadlines.will.as_ref();
-        let will = will.map(|(at, will)| (will.to_will(secs_until(*at)), will.version()));
-        let will = will.as_ref().map(|(will, version)| (will, *version));
-        session.persister().save_will(will);
+        let will = will.map(|(at, will)| will.to_will(secs_until(*at)));
+        session.persister().save_will(will.as_ref());
         let expiry_secs = previous_deadlines
             .expires_at
             .map_or(NEVER_EXPIRES, secs_until);

@@ -110,9 +110,7 @@ impl SessionGuard {
         let session = self.client_handle.session();
         let _batch = session.journal().atomic_batch();
         session.set_persistent(on_disconnect.expiry_secs > 0);
-        let version = self.client_handle.will_version();
-        let will_record = on_disconnect.will.as_deref().map(|will| (will, version));
-        let will = session.persister().save_will(will_record);
+        let will = session.persister().save_will(on_disconnect.will.as_deref());
         let record = self
             .client_handle
             .session_record(on_disconnect.expiry_secs, None);
@@ -122,7 +120,7 @@ impl SessionGuard {
             && on_disconnect.expiry_secs == 0
             && !session.persister().is_durable()
         {
-            session.store_will(will_record, &record);
+            session.store_will(on_disconnect.will.as_deref(), &record);
         }
         self.on_disconnect = on_disconnect;
         self.deleted.max(will).max(saved)

@@ -264,8 +264,8 @@ async fn takeover_publishes_the_will_unless_delayed_and_resumed() {
 struct RecordingJournal(Mutex<(Option<u32>, u32)>);
 
 impl Journal for RecordingJournal {
-    fn save_will(&self, _: StoredKey, will: Option<(&Will, Option<u64>)>) -> JournalToken {
-        self.0.lock().0 = will.and_then(|(will, _)| will.properties.delay_secs);
+    fn save_will(&self, _: StoredKey, will: Option<&Will>) -> JournalToken {
+        self.0.lock().0 = will.and_then(|will| will.properties.delay_secs);
         JournalToken::COMMITTED
     }
 

@@ -94,11 +94,6 @@ impl PendingWill {
         self
     }
 
-    /// See [`ConnectionHandle::will_version`].
-    pub(super) fn version(&self) -> Option<u64> {
-        self.owner.will_version()
-    }
-
     /// Converts the message back to a [`Will`] with the given delay.
     pub(super) fn to_will(&self, delay_secs: u32) -> Will {
         let publish = Publish::clone(&self.will);

@@ -7,10 +7,7 @@
 //! I K packet id u16  incoming QoS 2     B id u64           message shared by several copies
 //! W K                will               R H(group) topic   retained message
 //! M name             store metadata     X key              quarantined row
-//! C K                spare of `S K`     E shard u8         positions of the link to a shard
-//! C K H(filter)      spare of `F K H(filter)`
-//! A shard u8 seq u64 message for another shard
-//! J H(will)          last birth message
+//! C K                spare of `S K`     C K H(filter)      spare of `F K H(filter)`
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -60,22 +57,16 @@ pub enum QueueId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Table {
-    /// Messages for other shards of a cluster.
-    Forward = b'A',
     /// Messages that several copies share.
     Body = b'B',
     /// Spare copies of the session and subscription rows, whose loss would cost intact messages.
     Spare = b'C',
-    /// The last sequence numbers to and from the other shards of a cluster.
-    Link = b'E',
     /// Subscriptions.
     Filter = b'F',
     /// Copies queued for shared subscriptions.
     Group = b'G',
     /// QoS 2 messages that a client has not released.
     Received = b'I',
-    /// In a cluster, the last birth message for each will that is not retained.
-    Birth = b'J',
     /// Metadata of the whole store.
     Meta = b'M',
     /// Copies queued for sessions.
@@ -157,24 +148,6 @@ pub fn body(id: u64) -> Bytes {
 #[must_use]
 pub fn received(session: StoredKey, packet_id: PacketId) -> Bytes {
     Table::Received.key(&[&session.0, &packet_id.get().to_be_bytes()])
-}
-
-/// Returns the key of the sequence numbers to and from another shard.
-#[must_use]
-pub fn link(shard: usize) -> Bytes {
-    Table::Link.key(&[&[shard as u8]])
-}
-
-/// Returns the key of a message for another shard.
-#[must_use]
-pub fn forward(shard: usize, sequence: u64) -> Bytes {
-    Table::Forward.key(&[&[shard as u8], &sequence.to_be_bytes()])
-}
-
-/// Returns the key of the last birth message for a will with this hash.
-#[must_use]
-pub fn birth(will: &[u8; 16]) -> Bytes {
-    Table::Birth.key(&[will])
 }
 
 /// Returns the key of a session's will.

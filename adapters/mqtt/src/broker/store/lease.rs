@@ -20,7 +20,6 @@ use super::batch::BodyRefCounts;
 use super::brokers::{StoredBroker, broker_of};
 use super::load::{LoadedState, LoadedStore};
 use super::writer::StoreWriter;
-use crate::broker::is_primary;
 
 /// How long a component waits for its predecessor to shut down.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,16 +67,12 @@ impl StoreLease {
     }
 }
 
-/// Returns the sessions and retained messages of the listeners, or `None` without a store. A shard
-/// that runs no broker connections also gets their sessions, in order to delete them.
+/// Returns the sessions and retained messages of the listeners, or `None` without a store.
 pub(crate) async fn lease_listeners(
     cx: &ComponentContext,
 ) -> Result<Option<(LoadedStore, StoreLease)>, ComponentError> {
     lease(cx, None, |stored| {
-        let brokers = match is_primary(cx) {
-            true => std::mem::take(&mut stored.loaded.brokers),
-            false => Vec::new(),
-        };
+        let brokers = std::mem::take(&mut stored.loaded.brokers);
         let rest = LoadedState {
             brokers,
             ..LoadedState::default()

@@ -371,11 +371,10 @@ impl StoreScanner<'_> {
     ) -> Result<HashMap<[u8; 16], Vec<StoredRetained>>, StoreError> {
         let mut retained: HashMap<_, Vec<_>> = HashMap::new();
         for (key, mut row) in self.table::<MessageRow<'static>>(Table::Retained).await? {
-            let (publisher, version) = (row.publisher.take(), row.version);
+            let publisher = row.publisher.take();
             if let Some(group) = keys::owner_of(&key)
                 && let Some(message) = decode_message(row, clock, ContentLocation::Inline)
             {
-                message.set_version(version.unwrap_or_default());
                 let retained: &mut Vec<_> = retained.entry(group.0).or_default();
                 retained.push((message, publisher));
             }

@@ -213,9 +213,6 @@ pub struct MessageRow<'a> {
     /// The publisher of a retained message, which is authorized again on restore.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub publisher: Option<Box<PublisherRow<'a>>>,
-    /// In a cluster with several shards, the version of a retained message.
-    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<u64>,
 }
 
 /// The client that published a retained message.
@@ -266,7 +263,6 @@ impl<'a> MessageRow<'a> {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             publisher: None,
-            version: None,
         }
     }
 
@@ -319,9 +315,6 @@ pub struct WillRow<'a> {
     /// Message Expiry Interval in seconds, counted from publication.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub lifetime_secs: Option<u32>,
-    /// In a cluster, a version of retained messages at which the client was still connected.
-    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
-    pub alive_at: Option<u64>,
     /// The message.
     #[serde(rename = "m")]
     pub message: MessageRow<'a>,

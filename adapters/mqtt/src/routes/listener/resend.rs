@@ -18,15 +18,13 @@ use super::source::{IngressRoutes, RouteSource};
 use crate::broker::auth::ClientLogin;
 use crate::broker::io::ServerContext;
 use crate::broker::router::{Message, RetainedCursor, Router, WalkStatus};
-use crate::codec::{TopicFilter, TopicName};
+use crate::codec::TopicFilter;
 use crate::routes::headers::{MappedProperties, is_routed, remove_reserved};
 use crate::routes::topic::MQTT;
 
 /// Delay before another attempt at a route that is full or paused.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The versions of the values that a shard of a cluster has resent.
-type Versions = HashMap<TopicName, u64>;
 type Listener = Arc<ServerContext<IngressRoutes>>;
 /// Returns the current configuration of every listener.
 type CurrentListeners = Arc<dyn Fn() -> Vec<Listener> + Send + Sync>;
@@ -88,26 +86,18 @@ struct Resender {
 
 impl Resender {
     async fn run(self, mut requests: ResyncRequests) {
-        let mut resent = Versions::new();
         loop {
             requests.next().await;
             let filters = &self.source.config.filters;
             for (index, filter) in filters.iter().enumerate() {
-                let cursor = RetainedCursor::new(filter);
-                self.resend(filter, cursor, &filters[..index], &mut resent)
-                    .await;
+                self.resend(filter, &filters[..index]).await;
             }
         }
     }
 
     /// Sends the messages that match `filter` and none of the `earlier` filters, in batches.
-    async fn resend(
-        &self,
-        filter: &TopicFilter,
-        mut cursor: RetainedCursor,
-        earlier: &[TopicFilter],
-        resent: &mut Versions,
-    ) {
+    async fn resend(&self, filter: &TopicFilter, earlier: &[TopicFilter]) {
+        let mut cursor = RetainedCursor::new(filter);
         loop {
             let (start, now, mut sent) = (cursor.clone(), Instant::now(), Vec::new());
             let (retained, listeners) = (self.router.retained(), (self.listeners)());
@@ -121,9 +111,6 @@ impl Resender {
                 let (envelope, filled) = to_envelope(message, publisher, now);
                 if publisher.is_some_and(|login| !self.may_route(&listeners, login, &envelope)) {
                     return true;
-                }
-                if self.router.is_sharded() {
-                    resent.insert(topic.clone(), message.version());
                 }
                 let admitted = self.admit(envelope, filled);
                 admitted.map(|admitted| sent.push(admitted)).is_some()

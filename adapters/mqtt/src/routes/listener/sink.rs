@@ -35,8 +35,8 @@ use weida_bridge::{
 use self::copies::CopySummary;
 use crate::broker::GroupHandle;
 use crate::broker::router::{
-    FanOutResult, FanOutTracker, Message, OVERDUE_AFTER, PublishContext, RetainedQuotaExceeded,
-    Settlement, SettlementStatus, SinkWaker, seconds_left,
+    FanOutTracker, Message, PublishContext, RetainedQuotaExceeded, Settlement, SettlementStatus,
+    SinkWaker, seconds_left,
 };
 use crate::broker::session::{CommitWaiter, JournalToken, WakeList};
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
@@ -48,6 +48,8 @@ use crate::routes::outgoing::{PublishConverter, ReceiverLimits};
 const BATCH_SIZE: usize = 256;
 /// Number of batches to publish before the task yields.
 const ROUNDS_PER_POLL: usize = 4;
+/// How long a slow subscriber may keep a message in flight.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// Interval between checks for overdue messages.
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Size of the overdue table above which resolved entries are removed.
@@ -84,8 +86,6 @@ pub(crate) struct Egress {
     /// Topics without a subscriber in this round of polling. Later messages on them are not
     /// published either, so that they do not overtake.
     unroutable: HashMap<TopicName, Option<Reason>>,
-    /// The version of the router's `WaitingSinks` before the current batch.
-    demand_version: u64,
     has_consumers: Option<bool>,
     warned_at: Option<Instant>,
 }
@@ -100,10 +100,6 @@ struct PublishedMessage {
     /// The store commit that covers all of its copies.
     commit: JournalToken,
     published_at: Instant,
-    /// Whether an earlier check has found it overdue while it waited for another shard.
-    was_overdue: bool,
-    /// See [`Egress::demand_version`].
-    demand_version: u64,
 }
 
 /// The state of a [`PublishedMessage`] between its return to the route and the retry.
@@ -168,7 +164,6 @@ impl Egress {
             requests: FuturesUnordered::new(),
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
-            demand_version: 0,
             has_consumers: None,
             warned_at: None,
         }
@@ -224,7 +219,6 @@ impl Egress {
                 break;
             }
             let version = self.shared.router.waiting_sinks().version();
-            self.demand_version = version;
             let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH_SIZE);
             if std::task::ready!(received).is_none() {
                 return Poll::Ready(());
@@ -243,9 +237,10 @@ impl Egress {
     fn poll_in_flight(&mut self, cx: &mut Context<'_>) {
         self.blocked_keys.clear();
         self.unroutable.clear();
-        let mut version = self.shared.router.waiting_sinks().version();
-        let (mut index, mut needs_demand, mut set_aside_ids) = (0, false, Vec::new());
-        let mut has_lost_subscriber = false;
+        let version = self.shared.router.waiting_sinks().version();
+        let mut index = 0;
+        let mut needs_demand = false;
+        let mut set_aside_ids = Vec::new();
         while let Some(published) = self.awaiting_subscribers.get(index) {
             let status = published.status();
             let has_other_subscribers = || self.shared.router.has_several_subscribers();
@@ -260,15 +255,6 @@ impl Egress {
                     set_aside_ids.push(published.delivery.id);
                     self.set_aside.push(published);
                 } else {
-                    if published.copies.outcome(status).is_err() {
-                        // Another shard reports a full queue or a missing subscriber only now.
-                        let was_refused =
-                            status.any_forwarded() && (status.is_open() || !status.any_lost());
-                        if was_refused {
-                            (needs_demand, version) = (true, version.min(published.demand_version));
-                        }
-                        has_lost_subscriber |= !was_refused;
-                    }
                     self.settle(&published, status);
                 }
             }
@@ -279,7 +265,7 @@ impl Egress {
         if needs_demand || !self.blocked_keys.is_empty() {
             self.wait_for_demand(version);
         }
-        if has_lost_subscriber && !self.blocked_keys.is_empty() {
+        if !self.blocked_keys.is_empty() {
             // A subscriber left or stalled, and a replacement may already have subscribed.
             self.blocked_keys.clear();
             self.waker.request_retry();
@@ -331,23 +317,14 @@ impl Egress {
     /// would block the topic for the other members.
     fn release_overdue(&mut self, now: Instant) {
         let mut newest = FxHashMap::default();
-        for mut published in std::mem::take(&mut self.awaiting_subscribers) {
+        for published in std::mem::take(&mut self.awaiting_subscribers) {
             let (status, key) = (published.status(), published.delivery.key);
-            let awaits_shards = published
-                .settlement
-                .as_deref()
-                .is_some_and(Settlement::awaits_shards);
-            let mut is_overdue = published.published_at + OVERDUE_AFTER <= now
+            let is_overdue = published.published_at + OVERDUE_AFTER <= now
                 && published.copies.reliable
                 && status.is_awaited()
                 && !status.any_shared();
-            if is_overdue && awaits_shards {
-                // The other shard has the same deadline, so its result may be on the way.
-                is_overdue = std::mem::replace(&mut published.was_overdue, true);
-            }
             if is_overdue
                 && !status.any_congested()
-                && !awaits_shards
                 && let Ok(outcome) = published.copies.outcome(status)
             {
                 self.complete_delivered(&published, outcome);
@@ -471,8 +448,6 @@ impl Egress {
                 settlement: Some(Arc::clone(&overdue.settlement)),
                 commit: overdue.commit,
                 published_at: now,
-                was_overdue: false,
-                demand_version: self.demand_version,
             };
             let mut delays = [&overdue.newest, &overdue.settlement].into_iter();
             if let Some(delay) = delays.find(|settlement| settlement.status().is_awaited()) {
@@ -535,8 +510,6 @@ impl Egress {
                 JournalToken::COMMITTED
             },
             published_at: now,
-            was_overdue: false,
-            demand_version: self.demand_version,
         };
         let status = published.status();
         if published.is_pending(status, || router.has_several_subscribers()) {
@@ -610,7 +583,7 @@ impl Egress {
 
     /// Counts the copies that full queues dropped, for a message that is not retried.
     fn count_dropped(&mut self, published: &PublishedMessage) {
-        let full = published.copies.placements.full + usize::from(published.status().any_full());
+        let full = published.copies.placements.full;
         if full == 0 {
             return;
         }
@@ -659,8 +632,7 @@ impl Egress {
         let GroupHandle {
             router, replies, ..
         } = &self.shared;
-        let mut delivered = FanOutResult::default();
-        let local = replies.new_address().and_then(|address| {
+        let pending = replies.new_address().and_then(|address| {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(address.topic.clone());
             message.correlation_data = Some(address.correlation.clone());
@@ -672,23 +644,21 @@ impl Egress {
                     ..PublishContext::default()
                 };
                 let make_message = || Arc::new(Message::new(publish, now));
-                delivered = router.publish(topic.as_bytes(), publication, make_message);
+                router.publish(topic.as_bytes(), publication, make_message);
                 receivers
             })
         });
         let id = delivery.id;
-        if local.is_none() && !delivered.is_forwarded() {
+        let Some(pending) = pending else {
             let reason = format!("topic {:?}: no subscriber", Untrusted(topic.as_str()));
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
             return self.sink.fail(id, outcome, reason);
-        }
-        let reply = async { Some(local?.reply().await) };
+        };
         self.requests.push(Box::pin(async move {
-            let outcome = match timeout_at(deadline, reply).await {
-                Ok(Some(reply)) => {
+            let outcome = match timeout_at(deadline, pending.reply()).await {
+                Ok(reply) => {
                     Outcome::Reply(Box::new(to_reply(&reply.properties.message, reply.payload)))
                 }
-                Ok(None) => Outcome::Dropped(DropCause::NoSubscriber),
                 // A responder may have acted on the request.
                 Err(_) => Outcome::Indeterminate,
             };

@@ -135,7 +135,7 @@ impl PublishHandlerFactory for IngressRoutes {
 pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
     client_handle: Arc<ConnectionHandle>,
-    /// `None` until the client publishes to a route or to another shard.
+    /// `None` until the client publishes to a route.
     inputs: Option<Box<RouteInputs>>,
 }
 
@@ -380,10 +380,7 @@ impl PublishHandler for SessionIngress {
     }
 
     fn is_full(&self) -> bool {
-        let Some(inputs) = &self.inputs else {
-            return false;
-        };
-        inputs.qos0_full
+        self.inputs.as_ref().is_some_and(|inputs| inputs.qos0_full)
     }
 
     fn backlog_bytes(&self) -> usize {

@@ -258,6 +258,11 @@ impl TestServer {
         }
     }
 
+    /// Makes the store report that another gateway may have taken over.
+    pub(crate) fn fence(&self) {
+        self.store.as_ref().unwrap().fence();
+    }
+
     /// Simulates a crash.
     pub(crate) async fn kill(&mut self) {
         self.fail_disk();

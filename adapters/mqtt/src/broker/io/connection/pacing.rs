@@ -21,37 +21,9 @@ const BUDGET_WINDOW_SECS: u32 = 100;
 #[derive(Default)]
 pub(super) struct Pacing(Option<Box<PacingState>>);
 
-/// Limits the share of time for which subscribers can pause a publisher.
-#[derive(Debug)]
-pub(crate) struct PauseBudget {
-    micros: TokenBucket,
-    /// The end of the last pause. Time during which pauses overlap counts once.
-    charged_until: Instant,
-}
-
-impl PauseBudget {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            micros: TokenBucket::new(BUDGET_MICROS_PER_SECOND, BUDGET_WINDOW_SECS, now),
-            charged_until: now,
-        }
-    }
-
-    pub(crate) fn allows_pause(&self, now: Instant) -> bool {
-        self.micros.wait(0, now).is_none()
-    }
-
-    /// Records a pause that has ended `now`.
-    pub(crate) fn charge(&mut self, started_at: Instant, now: Instant) {
-        let start = started_at.max(std::mem::replace(&mut self.charged_until, now));
-        let micros = now.saturating_duration_since(start).as_micros();
-        self.micros
-            .charge(usize::try_from(micros).unwrap_or(usize::MAX), now);
-    }
-}
-
 struct PacingState {
-    budget: PauseBudget,
+    /// The microseconds for which subscribers may still pause the publisher.
+    budget: TokenBucket,
     /// The start of the current pause, and a future that completes at its end.
     pause: Option<(Instant, BoxFuture<'static, ()>)>,
 }
@@ -59,7 +31,7 @@ struct PacingState {
 impl Pacing {
     pub(super) fn may_pause(&self, now: Instant) -> bool {
         let state = self.0.as_ref();
-        state.is_none_or(|state| state.budget.allows_pause(now))
+        state.is_none_or(|state| state.budget.wait(0, now).is_none())
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -70,7 +42,7 @@ impl Pacing {
     pub(super) fn pause(&mut self, subscribers: Vec<BehindSubscriber>, now: Instant) {
         let state = self.0.get_or_insert_with(|| {
             Box::new(PacingState {
-                budget: PauseBudget::new(now),
+                budget: TokenBucket::new(BUDGET_MICROS_PER_SECOND, BUDGET_WINDOW_SECS, now),
                 pause: None,
             })
         });
@@ -88,7 +60,9 @@ impl Pacing {
             && let Some((started_at, ended)) = &mut state.pause
             && ended.as_mut().poll(cx).is_ready()
         {
-            state.budget.charge(*started_at, now);
+            let micros = now.saturating_duration_since(*started_at).as_micros();
+            let micros = usize::try_from(micros).unwrap_or(usize::MAX);
+            state.budget.charge(micros, now);
             state.pause = None;
         }
     }

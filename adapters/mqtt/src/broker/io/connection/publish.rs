@@ -182,10 +182,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 DispatchResult::default(),
             );
         }
-        let fans_out = is_first && !self.server.mqtt().routes_only;
-        let retains = publish.retain && fans_out;
-        let is_full = is_first && self.is_store_full_for(&publish, retains);
-        if is_full {
+        let retains = publish.retain && is_first && !self.server.mqtt().routes_only;
+        if is_first && self.is_store_full_for(&publish, retains) {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                 .with_reason("the store is full");
             self.report_rejection(rejection, Some(&publish.topic));
@@ -198,13 +196,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
         let mut retained = None;
-        let publisher = retains.then(|| self.client_handle.login());
         let mut commit = JournalToken::COMMITTED;
         if retains {
             // Retain first, so that a message that cannot be retained is not delivered either.
             let message = Arc::new(Message::new(detached(publish.clone()), self.now));
+            let publisher = self.client_handle.login();
             let store = self.server.router.retained();
-            match store.set_with_publisher(&message, publisher.as_ref(), self.now) {
+            match store.set_with_publisher(&message, Some(&publisher), self.now) {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {
                     let rejection =
@@ -224,7 +222,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && is_first
         {
             // The writes of one pass of the event loop form one transaction, so the identifier is
-            // stored atomically with the queued, retained and forwarded copies.
+            // stored atomically with the queued and retained copies.
             commit = commit.max(self.session.inbound_qos2().persist(packet_id));
         }
         let dispatched = self.handler.dispatch(&publish, serial, self.now);
@@ -265,10 +263,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.wait_for_space(serial, blocked);
         }
         // A retained message counts as accepted even without subscribers.
-        // So does a QoS 0 message for other shards, whose result is not awaited.
-        let is_accepted = retains || (serial.is_none() && delivered.is_forwarded());
         let verdict = match delivered.matched {
-            0 if !is_accepted => PublishVerdict::NoSubscribers,
+            0 if !retains => PublishVerdict::NoSubscribers,
             _ => PublishVerdict::Accepted,
         };
         (verdict, dispatched)
@@ -282,11 +278,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && self.session.journal().health() == StoreHealth::Full
             && ((retains && !publish.payload.is_empty())
                 || (!self.server.mqtt().routes_only
-                    && self.server.router.would_persist(&publish.topic))
-                // A shard forwards it only when it has stored it.
-                || (publish.qos == QoS::ExactlyOnce
-                    && self.server.router.is_sharded()
-                    && self.session.persister().is_durable()))
+                    && self.server.router.would_persist(&publish.topic)))
     }
 
     fn finish_qos0(

@@ -1,7 +1,6 @@
 //! Authenticates and authorizes a CONNECT, and acquires its session.
 
 use std::future::poll_fn;
-use std::iter::repeat_with;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,11 +65,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 RejectionCause::NameTooLong,
             ));
         }
-        // The client can resume its session only if its ID leads to this shard.
-        let assigned_id = match requested_id {
-            "" => repeat_with(assigned_client_id).find(|id| server.role.owns(id)),
-            _ => None,
-        };
+        let assigned_id = requested_id.is_empty().then(assigned_client_id);
         let client_id: Arc<str> = assigned_id.as_deref().unwrap_or(requested_id).into();
         let login = server.client_login(identity, client_id, Some(remote));
         let principal = login.identity.principal();
@@ -100,8 +95,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let table_key = server.table_key(&key);
         let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
         let is_full = server.is_full() || server.tenant.slots.is_full();
-        let is_full = is_new && is_full;
-        if is_full && !(has_permission && self.evict_for(&login.identity)) {
+        if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
         }
         let expiry_secs = match is_new && !has_permission {

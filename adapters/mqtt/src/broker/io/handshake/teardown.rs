@@ -12,7 +12,6 @@ use tracing::debug;
 use super::super::close::close;
 use super::super::context::ServerContext;
 use super::super::handler::{ClientEvent, PublishHandler, PublishHandlerFactory};
-use super::super::restore::WILL_GRACE_SECS;
 use super::super::stream::Stream;
 use super::super::tenant::PublishFinisher;
 use super::super::write::WriteBuffer;
@@ -25,13 +24,13 @@ use crate::metrics::{CloseCause, ListenerMetrics};
 use crate::state::Connection;
 
 /// An admitted client whose session is about to be served.
-pub(crate) struct AdmittedClient {
-    pub(crate) session_guard: SessionGuard,
+pub(super) struct AdmittedClient {
+    pub(super) session_guard: SessionGuard,
     pub(super) gauge: SessionGaugeGuard,
 }
 
 /// A client whose session is being served. This is all that the task of an idle client holds.
-pub(crate) struct ServedClient<I: PublishHandlerFactory> {
+pub(super) struct ServedClient<I: PublishHandlerFactory> {
     connection: ServedConnection<I>,
     /// Dropped after the connection on a panic, so that the client ID is freed only after the
     /// driver has returned its messages.
@@ -73,7 +72,7 @@ impl Drop for SessionGaugeGuard {
 
 impl<I: PublishHandlerFactory> ServedClient<I> {
     /// Tells the routes that the client has connected.
-    pub(crate) fn new(
+    pub(super) fn new(
         server: Arc<ServerContext<I>>,
         (connection, connected): (ServedConnection<I>, AdmittedClient),
         stop: CancellationToken,
@@ -97,7 +96,7 @@ impl<I: PublishHandlerFactory> ServedClient<I> {
         client
     }
 
-    pub(crate) fn handle(&self) -> &Arc<ConnectionHandle> {
+    pub(super) fn handle(&self) -> &Arc<ConnectionHandle> {
         &self.connected.session_guard.client_handle
     }
 
@@ -106,7 +105,7 @@ impl<I: PublishHandlerFactory> ServedClient<I> {
     /// # Cancel safety
     ///
     /// Cancel safe.
-    pub(crate) fn serve(
+    pub(super) fn serve(
         &mut self,
     ) -> impl Future<Output = (Box<ConnectionDriver<I>>, CloseReason)> {
         poll_fn(move |cx| self.connection.poll(cx))
@@ -114,7 +113,7 @@ impl<I: PublishHandlerFactory> ServedClient<I> {
 
     /// Releases the session and closes the connection. The future is boxed, because it needs more
     /// memory than an idle client should hold.
-    pub(crate) fn close(
+    pub(super) fn close(
         self,
         (driver, close_reason): (Box<ConnectionDriver<I>>, CloseReason),
     ) -> Pin<Box<impl Future<Output = ()>>> {
@@ -157,7 +156,6 @@ async fn clean_up<I: PublishHandlerFactory>(
         "connection ended"
     );
     let session = Arc::clone(connected.session_guard.client_handle.session());
-    let is_draining = connected.session_guard.client_handle.is_draining();
     let policy = &mut connected.session_guard.on_disconnect;
     if !close_reason.publish_will {
         policy.will = None;
@@ -168,20 +166,11 @@ async fn clean_up<I: PublishHandlerFactory>(
     if close_reason.cause == CloseCause::QueueFull {
         policy.expiry_secs = 0;
     }
-    // A front end that runs out of time drops the connections that are still draining.
-    let is_dropped = close_reason.cause == CloseCause::Lost && is_draining;
     policy.keep_will_stored = stop.is_cancelled()
-        && (close_reason.cause == CloseCause::Shutdown || is_dropped)
+        && close_reason.cause == CloseCause::Shutdown
         && policy.expiry_secs > 0
         && session.persister().is_durable()
         && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
-    if policy.keep_will_stored && !server.role.has_socket() {
-        // The shard may outlive the front end. The will is then due as after a restart.
-        policy.keep_will_stored = false;
-        if let Some(will) = &mut policy.will {
-            will.properties.delay_secs = will.properties.delay_secs.max(Some(WILL_GRACE_SECS));
-        }
-    }
     let will = policy.take_immediate_will();
     let ReleasedConnection {
         stream,

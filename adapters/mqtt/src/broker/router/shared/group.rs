@@ -29,29 +29,25 @@ pub(crate) struct ShareGroup {
     number: u64,
     /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
-    pub(crate) strategy: ShareStrategy,
+    strategy: ShareStrategy,
     reassign: Reassign,
     hasher: RandomState,
     metrics: Arc<ListenerMetrics>,
     /// Key of the group's rows in the store.
     store_key: StoredKey,
-    /// See [`ShareSettings::is_sharded`].
-    is_sharded: bool,
-    pub(crate) state: Mutex<ShareState>,
+    state: Mutex<ShareState>,
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
 }
 
 #[derive(Debug)]
-pub(crate) struct ShareState {
-    pub(crate) members: Vec<Subscription>,
+struct ShareState {
+    members: Vec<Subscription>,
     /// Index of the next member in round-robin order.
     next: usize,
-    pub(crate) queue: ShareQueue,
+    queue: ShareQueue,
     /// Whether a route waits for space because the full queue rejected its message.
     is_route_waiting: bool,
-    /// Whether the queue outlasts the last member, because other shards have members.
-    pub(crate) keeps_queue: bool,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -70,7 +66,7 @@ pub(crate) enum Dispatch {
 }
 
 impl ShareGroup {
-    pub(in crate::broker) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
+    pub(super) fn new(filter: &TopicFilter, settings: &ShareSettings) -> Self {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         let store_key = StoredKey::shared(&settings.group, filter.as_bytes());
         let persister = Persister::new(
@@ -89,10 +85,8 @@ impl ShareGroup {
                 next: 0,
                 queue: ShareQueue::new(settings, persister),
                 is_route_waiting: false,
-                keeps_queue: false,
             }),
             store_key,
-            is_sharded: settings.is_sharded,
             has_queued: AtomicBool::new(false),
         }
     }
@@ -112,7 +106,7 @@ impl ShareGroup {
 
     /// Returns whether the group's queue is persisted.
     pub(in crate::broker::router) fn is_durable(&self) -> bool {
-        self.is_sharded || has_durable_member(&self.state.lock())
+        has_durable_member(&self.state.lock())
     }
 
     /// Appends messages from the store to the queue.
@@ -124,7 +118,7 @@ impl ShareGroup {
         self.update_has_queued(&state);
     }
 
-    pub(crate) fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
+    fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
         let qos = message.publish().qos;
         MessageCopy {
             share: Some(Arc::clone(self)),
@@ -154,7 +148,7 @@ impl ShareGroup {
     }
 
     /// Removes a member and returns how many remain, or `None` if the session was not a member.
-    pub(super) fn leave(&self, number: u64, keeps_queue: bool) -> Option<usize> {
+    pub(super) fn leave(&self, number: u64) -> Option<usize> {
         let mut state = self.state.lock();
         let index = state
             .members
@@ -164,8 +158,7 @@ impl ShareGroup {
         if index < state.next {
             state.next -= 1;
         }
-        state.keeps_queue = keeps_queue;
-        if state.members.is_empty() && !keeps_queue {
+        if state.members.is_empty() {
             state.queue.discard_all();
         }
         if !state.has_responsive_member() {
@@ -184,7 +177,7 @@ impl ShareGroup {
         let mut state = self.state.lock();
         match context.tracker {
             Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
-            None => self.assign_or_queue(&mut state, message, context, None, false),
+            None => self.assign_or_queue(&mut state, message, context, None),
         }
     }
 
@@ -223,9 +216,7 @@ impl ShareGroup {
         if ticket.is_some() && !state.has_responsive_member() {
             ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let sender_retries = outcome == QueueOutcome::Confirming;
-        let (dispatch, commit) =
-            self.assign_or_queue(state, message, context, ticket, sender_retries);
+        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket);
         match dispatch {
             Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
@@ -244,15 +235,12 @@ impl ShareGroup {
     }
 
     /// Gives a message to a member, or queues it.
-    ///
-    /// `sender_retries` means that the sender keeps the message until a member has acknowledged it.
     fn assign_or_queue(
         self: &Arc<Self>,
         state: &mut ShareState,
         message: &Arc<Message>,
         context: &PublishContext<'_>,
         ticket: Option<DeliveryTicket>,
-        sender_retries: bool,
     ) -> (Dispatch, JournalToken) {
         let qos = message.publish().qos;
         let mut copy = MessageCopy {
@@ -262,15 +250,10 @@ impl ShareGroup {
         };
         let first = self.first_candidate(state, message, context.origin);
         let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
-        let must_store = can_queue && self.is_sharded && !sender_retries;
         // Do not overtake queued messages. QoS 0 is not ordered relative to them.
         if state.queue.is_empty() || qos == QoS::AtMostOnce {
-            let stored = must_store.then(|| state.queue.store(&mut copy, true));
             copy = match offer(&state.members, first, copy, Readiness::Now) {
-                Ok((index, commit)) => {
-                    let commit = commit.max(stored.unwrap_or_default());
-                    return (self.record_assignment(state, index), commit);
-                }
+                Ok((index, commit)) => return (self.record_assignment(state, index), commit),
                 Err(copy) => copy,
             };
         }
@@ -279,7 +262,6 @@ impl ShareGroup {
             if let Some(ticket) = copy.ticket.take() {
                 ticket.rejected();
             }
-            state.queue.delete(&copy);
             return (Dispatch::TooLarge, JournalToken::COMMITTED);
         }
         if !can_queue {
@@ -293,8 +275,7 @@ impl ShareGroup {
                 Err(_) => (Dispatch::NoMember, JournalToken::COMMITTED),
             };
         }
-        if state.members.is_empty() && !state.keeps_queue {
-            state.queue.delete(&copy);
+        if state.members.is_empty() {
             return (Dispatch::NoMember, JournalToken::COMMITTED);
         }
         let was_empty = state.queue.is_empty();
@@ -303,7 +284,7 @@ impl ShareGroup {
         // messages or the memory budget was exhausted. Nothing else would wake it.
         let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
         let idle = idle.map(|member| Arc::clone(&member.session));
-        let durable = must_store || has_durable_member(state);
+        let durable = has_durable_member(state);
         let (queued, commit) = state.queue.push_back(copy, durable);
         self.has_queued.store(true, Ordering::Release);
         if was_empty {
@@ -366,7 +347,6 @@ impl ShareGroup {
         let mut state = self.state.lock();
         let durable = has_durable_member(&state);
         for copy in copies.into_iter().rev() {
-            let durable = durable || (self.is_sharded && copy.queue_id.is_some());
             state.queue.push_front(copy, durable);
         }
         self.drain_queue(&mut state);
@@ -402,9 +382,7 @@ impl ShareGroup {
                 Ok((index, _)) => {
                     self.record_assignment(state, index);
                 }
-                Err(copy) if state.members.is_empty() && !state.keeps_queue => {
-                    state.queue.discard(copy)
-                }
+                Err(copy) if state.members.is_empty() => state.queue.discard(copy),
                 Err(copy) => {
                     state.queue.put_back(copy);
                     break;
@@ -443,14 +421,14 @@ impl ShareGroup {
     }
 
     /// Updates `has_queued`. Call it before releasing the lock.
-    pub(crate) fn update_has_queued(&self, state: &ShareState) {
+    fn update_has_queued(&self, state: &ShareState) {
         self.has_queued
             .store(!state.queue.is_empty(), Ordering::Release);
     }
 }
 
 impl ShareState {
-    pub(crate) fn has_responsive_member(&self) -> bool {
+    fn has_responsive_member(&self) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.session.outbound().is_responsive())
     }

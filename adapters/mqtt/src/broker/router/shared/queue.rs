@@ -9,7 +9,7 @@ use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservat
 use crate::config::QueueFull;
 
 #[derive(Debug)]
-pub(crate) struct ShareQueue {
+pub(super) struct ShareQueue {
     copies: VecDeque<MessageCopy>,
     bytes: usize,
     /// The queue's part of the memory budget.
@@ -65,7 +65,7 @@ impl ShareQueue {
         self.copies.push_back(copy);
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.copies.is_empty()
     }
 
@@ -86,19 +86,15 @@ impl ShareQueue {
             self.evict(oldest);
         }
         let commit = if durable {
-            self.store(&mut copy, false)
+            let seq = self.seqs.end;
+            self.seqs.end += 1;
+            self.persister.store_copy(&mut copy, seq, false)
         } else {
             self.persister.unstore_copy(&mut copy);
             JournalToken::COMMITTED
         };
         self.copies.push_back(copy);
         (true, commit)
-    }
-
-    /// Persists a copy as the last one. `online` means that a member is about to get it.
-    pub(super) fn store(&mut self, copy: &mut MessageCopy, online: bool) -> JournalToken {
-        self.seqs.end += 1;
-        self.persister.store_copy(copy, self.seqs.end - 1, online)
     }
 
     /// Undoes [`pop_front`](Self::pop_front).
@@ -120,7 +116,7 @@ impl ShareQueue {
         self.put_back(copy);
     }
 
-    pub(crate) fn pop_front(&mut self) -> Option<MessageCopy> {
+    pub(super) fn pop_front(&mut self) -> Option<MessageCopy> {
         let copy = self.copies.pop_front()?;
         self.bytes -= copy.message.cost();
         self.reservation.release(&copy.message);
@@ -131,18 +127,13 @@ impl ShareQueue {
     /// Drops and counts a copy.
     pub(super) fn discard(&self, copy: MessageCopy) {
         self.count_lost();
-        self.delete(&copy);
+        self.persister.delete_copy(&copy, false);
     }
 
-    pub(crate) fn discard_all(&mut self) {
+    pub(super) fn discard_all(&mut self) {
         while let Some(copy) = self.pop_front() {
             self.discard(copy);
         }
-    }
-
-    /// Deletes the row of a copy that is no longer in the queue.
-    pub(crate) fn delete(&self, copy: &MessageCopy) {
-        self.persister.delete_copy(copy, false);
     }
 
     /// Drops a copy under the overflow policy.
@@ -159,7 +150,7 @@ impl ShareQueue {
     }
 
     /// Returns whether the queue is more than half full.
-    pub(crate) fn is_congested(&self) -> bool {
+    pub(super) fn is_congested(&self) -> bool {
         let limits = &self.settings.queue;
         self.copies.len() * 2 > limits.messages || self.bytes * 2 > limits.bytes
     }

@@ -99,16 +99,15 @@ fn queued_message_goes_to_the_first_member_with_window_space() {
 }
 
 #[test]
-fn queue_that_outlasts_its_last_member_accepts_a_concurrent_publish() {
-    for (keeps_queue, expected) in [(true, Dispatch::Queued), (false, Dispatch::NoMember)] {
-        let router = router_with(ShareStrategy::RoundRobin, &Arc::default());
-        let leaving = member(&router, "leaves", 1);
-        // The publisher has found the group before the member leaves.
-        let group = router.stored_shares().into_values().next().unwrap();
-        router.shares.leave(group.filter(), &leaving, keeps_queue);
-        let (dispatch, _) = group.dispatch(&test_message("t/1"), &PublishContext::default());
-        assert_eq!(dispatch, expected);
-    }
+fn publish_that_races_with_the_last_member_leaving_finds_no_member() {
+    let router = router_with(ShareStrategy::RoundRobin, &Arc::default());
+    let leaving = member(&router, "leaves", 1);
+    // The publisher has found the group before the member leaves.
+    let group = router.stored_shares().into_values().next().unwrap();
+    let filter = router.shares.groups.lock().keys().next().cloned().unwrap();
+    router.shares.leave(&filter, &leaving);
+    let (dispatch, _) = group.dispatch(&test_message("t/1"), &PublishContext::default());
+    assert_eq!(dispatch, Dispatch::NoMember);
 }
 
 #[test]

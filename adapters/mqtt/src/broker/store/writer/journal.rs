@@ -12,7 +12,7 @@ use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
 use crate::broker::router::{Message, Subscription};
 use crate::broker::session::{
     AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, RetainedChange,
-    SessionRecord, StoreHealth, WillRecord, will_to_publish,
+    SessionRecord, StoreHealth, will_to_publish,
 };
 use crate::broker::store::batch::message_row;
 use crate::broker::store::changes::QueuedCopy;
@@ -22,7 +22,7 @@ use crate::broker::store::read_queue::read_copies;
 use crate::broker::store::rows::{
     FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row,
 };
-use crate::codec::{PacketId, QoS, TopicFilter};
+use crate::codec::{PacketId, QoS, TopicFilter, Will};
 
 impl Journal for StoreWriter {
     fn atomic_batch(&self) -> AtomicBatch<'_> {
@@ -64,16 +64,15 @@ impl Journal for StoreWriter {
         self.put(keys::session(session), None, AwaitedBy::Session, false)
     }
 
-    fn save_will(&self, session: StoredKey, will: Option<WillRecord<'_>>) -> JournalToken {
+    fn save_will(&self, session: StoredKey, will: Option<&Will>) -> JournalToken {
         let key = keys::will(session);
-        let Some((will, alive_at)) = will else {
+        let Some(will) = will else {
             return self.put(key, None, AwaitedBy::None, false);
         };
         let message = will_to_publish(will.clone());
         let row = WillRow {
             delay_secs: will.properties.delay_secs.unwrap_or_default(),
             lifetime_secs: message.properties.message.message_expiry_secs,
-            alive_at,
             message: MessageRow::new(&message, None),
         };
         let value = encode_row(&key, &row);
@@ -161,7 +160,6 @@ impl Journal for StoreWriter {
         let value = change.message.map(|message| {
             let mut row = message_row(message, &self.clock);
             row.publisher = change.publisher.map(PublisherRow::new).map(Box::new);
-            row.version = Some(message.version()).filter(|version| *version != 0);
             encode_row(&key, &row)
         });
         let qos = change.message.map(|message| message.publish().qos);

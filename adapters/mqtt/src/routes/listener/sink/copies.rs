@@ -33,20 +33,6 @@ impl CopySummary {
             full,
             dropped,
         } = self.placements;
-        let full = full + usize::from(status.any_full());
-        if status.any_unconfirmed() {
-            let outcome = match self.reliable {
-                true => Outcome::Unavailable,
-                false => Outcome::Indeterminate,
-            };
-            return Err((
-                outcome,
-                "another shard of the cluster did not accept the message",
-            ));
-        }
-        if status.any_stored() {
-            return Ok(Outcome::Stored);
-        }
         let published = Outcome::Published {
             copies: (sent + confirming).max(1),
             dropped: full + dropped,
