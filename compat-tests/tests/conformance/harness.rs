@@ -18,18 +18,18 @@ pub(crate) struct TestGateway {
 
 impl TestGateway {
     /// Starts a gateway with `conformance.toml`, overriding only its ports and data directory.
-    /// `WEIDA_SHARDS` makes it a cluster with that many shards.
+    /// `WEIDA_CLUSTER` makes it the active gateway of a cluster.
     pub(crate) async fn start() -> Self {
         let data = tempfile::tempdir().unwrap();
         let mut configuration = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance.toml");
-        let (shards, mut nats) = (std::env::var("WEIDA_SHARDS").ok(), None);
-        if let Some(shards) = &shards {
+        let mut nats = None;
+        if std::env::var_os("WEIDA_CLUSTER").is_some() {
             let url = nats
                 .insert(NatsServer::start(NatsVersion::Current).await)
                 .url();
             let text = std::fs::read_to_string(&configuration).unwrap()
                 + &format!(
-                    "[cluster]\nname = 'c'\nbroker = 'nats'\nreplicas = 1\nshards = {shards}\n\
+                    "[cluster]\nname = 'c'\nbroker = 'nats'\nreplicas = 1\n\
                      bind = '127.0.0.1:0'\n[[broker]]\nname = 'nats'\nurl = '{url}'\n"
                 );
             configuration = data.path().join("cluster.toml");
@@ -55,10 +55,6 @@ impl TestGateway {
             .find(|line| line["msg"] == "listening" && line["listener"] == "mqtt")
             .unwrap_or_else(|| panic!("no listener in {lines:#?}"));
         let addr = bound["addr"].as_str().unwrap().parse().unwrap();
-        // These IDs are spread over the shards, and each CONNACK waits until its shard runs.
-        for number in (0..64).filter(|_| shards.is_some()) {
-            Client::connect(addr, ConnectOptions::v5(&format!("probe-{number}"))).await;
-        }
         Self {
             addr,
             _process: process,

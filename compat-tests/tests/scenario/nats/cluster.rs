@@ -1,4 +1,4 @@
-//! Gateway clusters on JetStream.
+//! Active/standby clusters on JetStream.
 //!
 //! `acceptance` runs three gateways, three NATS servers and HAProxy under load and faults.
 //! `operations` covers import, mismatched settings, compaction and recovery with a single server.

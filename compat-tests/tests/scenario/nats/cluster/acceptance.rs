@@ -14,7 +14,7 @@ use super::ledger::{Flow, Invariant};
 use super::load::{self, Recorder};
 use super::network::in_own_network;
 use super::plan::{Plan, plans, setting};
-use super::probes::{check_retained, contest_session, measure_stalls};
+use super::probes::{check_retained, contest_session};
 use super::report::{self, Incident};
 
 /// The limit for each step of a recovery.
@@ -70,20 +70,13 @@ async fn run(plan: Plan, folder: &Path) -> Result<(), String> {
     let mut seen = run.recorder.lock();
     if !seen.has_finished {
         // An outage that has not ended lasts at least until now.
-        seen.pulses
-            .iter_mut()
-            .for_each(|times| times.push(run.recorder.now()));
+        seen.pulses.push(run.recorder.now());
     }
     let text = report::write(folder, &run.plan, &run.incidents, &seen);
     let has_passed = seen.ledger.violations.is_empty();
-    let Plan {
-        devices,
-        shards,
-        seed,
-        ..
-    } = run.plan;
+    let Plan { devices, seed, .. } = run.plan;
     crate::harness::report(
-        &format!("cluster of {shards} shards and {devices} devices, seed {seed}"),
+        &format!("cluster with {devices} devices, seed {seed}"),
         &format!(
             "{} faults, {}",
             run.incidents.len(),
@@ -129,13 +122,9 @@ impl Run {
         let mut due = self.recorder.now() + period / 2;
         for fault in self.plan.faults.clone() {
             sleep(due.saturating_sub(self.recorder.now())).await;
-            // The victim is a gateway that has shards.
-            let (first, server) = (rng.random_range(0..3), rng.random_range(0..3));
-            let counts = self.shard_counts().await?;
-            let gateway = (first..first + 3)
-                .map(|index| index % 3)
-                .find(|index| counts[*index] > 0);
-            let (gateway, fencings) = (gateway.unwrap(), self.deployment.fencings());
+            let gateway = self.active_gateway().await?;
+            let server = rng.random_range(0..3);
+            let fencings = self.deployment.fencings();
             let mut incident = Incident::new(fault.describe(gateway, server), self.recorder.now());
             self.progress(&format!(
                 "fault {} of {}: {}",
@@ -160,7 +149,7 @@ impl Run {
     }
 
     async fn start(&mut self) -> Result<(), Stuck> {
-        let (lease, shards) = (self.plan.lease, self.plan.shards);
+        let lease = self.plan.lease;
         self.wait_until("JetStream starts", async |run| {
             run.deployment.jetstream.provision(lease).await;
             Some(())
@@ -169,7 +158,7 @@ impl Run {
         for gateway in &mut self.deployment.gateways {
             gateway.start().await;
         }
-        self.shard_counts().await?;
+        self.active_gateway().await?;
         let Deployment {
             balancer,
             jetstream,
@@ -181,16 +170,8 @@ impl Run {
             jetstream,
             &self.recorder,
         );
-        for shard in 0..shards {
-            let stalls = measure_stalls(&self.deployment, shard, &self.plan, self.recorder.clone());
-            self.tasks.spawn(stalls);
-            self.tasks.spawn(contest_session(
-                &self.deployment,
-                shard,
-                shards,
-                self.recorder.clone(),
-            ));
-        }
+        self.tasks
+            .spawn(contest_session(&self.deployment, self.recorder.clone()));
         self.wait_until("all clients have subscribed", async |run| {
             (run.recorder.lock().subscribing == 0).then_some(())
         })
@@ -201,10 +182,10 @@ impl Run {
 
     /// Waits until all clients are served again, and the cluster can take the next fault.
     async fn recover(&mut self) -> Result<(), Stuck> {
-        self.all_shards_serve().await?;
+        self.cluster_serves().await?;
         self.clients_catch_up().await?;
         self.replicas_are_current().await?;
-        self.check_retained().await;
+        check_retained(&self.deployment, &self.recorder).await;
         Ok(())
     }
 
@@ -239,30 +220,15 @@ impl Run {
         for description in missing {
             self.recorder.violate(Invariant::NoLoss, &description);
         }
-        self.check_retained().await;
+        check_retained(&self.deployment, &self.recorder).await;
 
-        let mut counts = None;
-        let balanced = self.wait_until("the shards are balanced", async |run| {
-            counts = run.deployment.shard_counts().await;
-            let counts = counts.as_ref()?;
-            (counts.iter().max()? - counts.iter().min()? <= 1).then_some(())
-        });
-        if let Err(Stuck(reason)) = balanced.await {
-            self.recorder
-                .violate(Invariant::Balance, &format!("{reason}: {counts:?}"));
-        }
+        self.active_gateway().await?;
         self.wait_until("all replaced connections are closed", async |run| {
             (run.recorder.lock().replaced_connections == 0).then_some(())
         })
         .await?;
         self.recorder.lock().has_finished = true;
         Ok(())
-    }
-
-    async fn check_retained(&self) {
-        let shards = self.plan.shards;
-        let check = |shard| check_retained(&self.deployment, shard, shards, &self.recorder);
-        join_all((0..shards).map(check)).await;
     }
 
     /// Returns the number of messages that each source has published.
@@ -275,14 +241,13 @@ impl Run {
             .collect()
     }
 
-    /// Waits until each shard has acknowledged a message that is published from now on.
-    pub(super) async fn all_shards_serve(&mut self) -> Result<(), Stuck> {
+    /// Waits until the cluster has acknowledged a message that is published from now on.
+    pub(super) async fn cluster_serves(&mut self) -> Result<(), Stuck> {
         let published = self.published();
-        self.wait_until("all shards serve", async |run| {
+        self.wait_until("the cluster serves", async |run| {
             let seen = run.recorder.lock();
-            let has_advanced =
-                |index: &usize| seen.ledger.sources[*index].acknowledged > published[*index];
-            seen.monitors.iter().all(has_advanced).then_some(())
+            let acknowledged = seen.ledger.sources[seen.monitor].acknowledged;
+            (acknowledged > published[seen.monitor]).then_some(())
         })
         .await
     }
@@ -309,9 +274,9 @@ impl Run {
         .await
     }
 
-    pub(super) async fn shard_counts(&mut self) -> Result<Vec<usize>, Stuck> {
-        let what = "all gateways have joined and each shard has one owner";
-        self.wait_until(what, async |run| run.deployment.shard_counts().await)
+    pub(super) async fn active_gateway(&mut self) -> Result<usize, Stuck> {
+        let what = "all gateways have joined and exactly one is active";
+        self.wait_until(what, async |run| run.deployment.active_gateway().await)
             .await
     }
 

@@ -20,7 +20,7 @@ pub(super) struct Client {
     pub(super) login: Login,
     pub(super) filters: Vec<String>,
     pub(super) source: Option<usize>,
-    pub(super) monitored_shard: Option<usize>,
+    pub(super) is_monitor: bool,
     pub(super) is_offline: bool,
     pub(super) interval: Duration,
     pub(super) next_burst: Instant,
@@ -104,11 +104,7 @@ impl Client {
         };
         let (topic, flags, numbers) = {
             let mut seen = self.recorder.lock();
-            let burst = if self.monitored_shard.is_some() {
-                1
-            } else {
-                BURST
-            };
+            let burst = if self.is_monitor { 1 } else { BURST };
             let burst = if seen.is_publishing && !is_resend {
                 burst
             } else {
@@ -159,8 +155,8 @@ impl Client {
                     return Err(io::Error::other(text));
                 }
                 source.acknowledged += 1;
-                if let Some(shard) = self.monitored_shard {
-                    seen.pulses[shard].push(self.recorder.now());
+                if self.is_monitor {
+                    seen.pulses.push(self.recorder.now());
                 } else if let Some(times) = seen.device_pulses.get_mut(self.source.unwrap()) {
                     times.push(self.recorder.now());
                 }

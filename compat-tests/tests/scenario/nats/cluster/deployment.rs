@@ -129,7 +129,6 @@ pub(super) struct Deployment {
     /// HAProxy, which shares its host with the clients.
     pub(super) balancer: Node,
     pub(super) jetstream: JetStream,
-    shards: usize,
 }
 
 impl Deployment {
@@ -191,7 +190,6 @@ impl Deployment {
             servers,
             balancer,
             jetstream,
-            shards: plan.shards,
         }
     }
 
@@ -212,29 +210,21 @@ impl Deployment {
         self.jetstream.is_replicated().await
     }
 
-    /// Returns the number of shards of each gateway, if all have joined and each shard has one owner.
-    pub(super) async fn shard_counts(&self) -> Option<Vec<usize>> {
-        let (mut counts, mut owned) = (Vec::new(), Vec::new());
-        for gateway in &self.gateways {
+    /// Returns the index of the active gateway, if all have joined and the others are standbys.
+    pub(super) async fn active_gateway(&self) -> Option<usize> {
+        let mut active = Vec::new();
+        for (index, gateway) in self.gateways.iter().enumerate() {
             let status = gateway.cluster_status().await?;
-            let is_ready = gateway.responds_ok(7480, "/readyz").await;
-            let before = owned.len();
-            if self.shards == 1 {
-                owned.extend(is_ready.then_some(0));
-            } else if is_ready {
-                let shards = status["shards"].as_array()?.iter().enumerate();
-                owned.extend(
-                    shards
-                        .filter(|(_, shard)| shard["is_local"] == true)
-                        .map(|(index, _)| index),
-                );
-            } else {
+            if gateway.responds_ok(7480, "/readyz").await {
+                active.push(index);
+            } else if status["role"] != "standby" {
                 return None;
             }
-            counts.push(owned.len() - before);
         }
-        owned.sort_unstable();
-        owned.into_iter().eq(0..self.shards).then_some(counts)
+        match active[..] {
+            [index] => Some(index),
+            _ => None,
+        }
     }
 
     /// Returns how often a gateway has lost its lease or its place in a log.
@@ -247,7 +237,8 @@ impl Deployment {
 }
 
 fn gateway_config(plan: &Plan, key: &Path, balancer: &Node, urls: &[String]) -> String {
-    let (shards, lease, balancer) = (plan.shards, plan.lease.as_secs(), balancer.host.address);
+    let lease = plan.lease.as_secs();
+    let balancer = balancer.host.address;
     format!(
         r##"
 gateway = {{ data_dir = "data", allow_inline_secrets = true }}
@@ -258,7 +249,6 @@ admin = {{ bind = "0.0.0.0:7480", token = "0123456789abcdef0123456789abcdef" }}
 [cluster]
 name = "plant"
 broker = "nats"
-shards = {shards}
 lease = "{lease}s"
 
 [[broker]]

@@ -12,6 +12,7 @@ use super::network::Partition;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     KillGateway,
+    KillStandby,
     PauseGateway,
     IsolateGateway,
     CutGatewayFromNats,
@@ -28,8 +29,9 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 15] = [
         Self::KillGateway,
+        Self::KillStandby,
         Self::PauseGateway,
         Self::IsolateGateway,
         Self::CutGatewayFromNats,
@@ -45,7 +47,7 @@ impl Fault {
         Self::LoseQuorum,
     ];
 
-    /// Describes the fault with the gateway and the server at these indices.
+    /// Describes the fault with the active gateway and the server at these indices.
     pub(super) fn describe(self, gateway: usize, server: usize) -> String {
         let (gateway, server) = (
             format!("gateway-{}", gateway + 1),
@@ -53,6 +55,7 @@ impl Fault {
         );
         match self {
             Self::KillGateway => format!("kill -9 {gateway}"),
+            Self::KillStandby => format!("kill -9 a standby of {gateway}"),
             Self::PauseGateway => format!("SIGSTOP {gateway}"),
             Self::IsolateGateway => format!("cut {gateway} from everything"),
             Self::CutGatewayFromNats => format!("cut {gateway} from NATS"),
@@ -85,13 +88,20 @@ impl Run {
         match fault {
             Fault::KillGateway => {
                 gateways[gateway].kill();
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
                 self.deployment.gateways[gateway].start().await;
+            }
+            Fault::KillStandby => {
+                let [standby, _] = others(gateway);
+                gateways[standby].kill();
+                sleep(beyond_lease).await;
+                self.cluster_serves().await?;
+                self.deployment.gateways[standby].start().await;
             }
             Fault::PauseGateway => {
                 gateways[gateway].signal(Signal::Stop);
                 sleep(beyond_lease).await;
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
                 self.deployment.gateways[gateway].signal(Signal::Cont);
             }
             Fault::IsolateGateway | Fault::CutGatewayFromNats => {
@@ -102,37 +112,38 @@ impl Run {
                 }
                 let _partition = Partition::new(&gateways[gateway].host, hosts.into_iter());
                 sleep(beyond_lease).await;
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
             }
             Fault::CutGatewayFromGateways => {
                 let hosts = others(gateway).map(|other| &gateways[other].host);
                 let _partition = Partition::new(&gateways[gateway].host, hosts.into_iter());
                 sleep(beyond_lease).await;
+                self.cluster_serves().await?;
             }
             Fault::DrainGateway => self.restart_gateway(gateway).await?,
             Fault::RestartGateways => {
                 for step in 0..3 {
                     self.restart_gateway((gateway + step) % 3).await?;
-                    self.shard_counts().await?;
+                    self.active_gateway().await?;
                 }
             }
             Fault::KillServer => {
                 servers[server].kill();
                 sleep(beyond_lease).await;
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
                 self.deployment.servers[server].start().await;
             }
             Fault::PauseServer => {
                 servers[server].signal(Signal::Stop);
                 sleep(beyond_lease).await;
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
                 self.deployment.servers[server].signal(Signal::Cont);
             }
             Fault::CutServerFromServers => {
                 let hosts = others(server).map(|other| &servers[other].host);
                 let _partition = Partition::new(&servers[server].host, hosts.into_iter());
                 sleep(beyond_lease).await;
-                self.all_shards_serve().await?;
+                self.cluster_serves().await?;
                 // The server still answers pings, so the route must find out that it is useless.
                 self.clients_catch_up().await?;
             }
@@ -180,7 +191,7 @@ impl Run {
         if !gateway.stop(RECOVERY_TIMEOUT).await {
             return Err(Stuck(format!("{} does not exit", gateway.name)));
         }
-        self.all_shards_serve().await?;
+        self.cluster_serves().await?;
         self.deployment.gateways[index].start().await;
         Ok(())
     }

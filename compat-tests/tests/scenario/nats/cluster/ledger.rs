@@ -15,11 +15,10 @@ pub(super) enum Invariant {
     Retained,
     Quorum,
     Recovery,
-    Balance,
 }
 
 impl Invariant {
-    pub(super) const ALL: [(Self, &str); 9] = [
+    pub(super) const ALL: [(Self, &str); 8] = [
         (Self::NoLoss, "No acknowledged message is lost"),
         (
             Self::Order,
@@ -36,14 +35,13 @@ impl Invariant {
         ),
         (
             Self::Retained,
-            "A new subscriber gets the acknowledged retained values on every shard",
+            "A new subscriber gets the acknowledged retained values",
         ),
         (Self::Quorum, "Nothing is acknowledged without a quorum"),
         (
             Self::Recovery,
             "The cluster recovers from every fault, and no gateway crashes or reports lost records",
         ),
-        (Self::Balance, "The shards end balanced"),
     ];
 }
 
@@ -204,7 +202,6 @@ impl Ledger {
     /// it subscribed.
     pub(super) fn check_retained(
         &mut self,
-        shard: usize,
         expected: &BTreeMap<usize, u32>,
         seen: &BTreeMap<usize, u32>,
     ) {
@@ -212,7 +209,7 @@ impl Ledger {
             let seen = seen.get(source);
             if seen < Some(number) {
                 let topic = &self.sources[*source].topic;
-                let text = format!("shard {shard} has {seen:?} of {topic} instead of {number}");
+                let text = format!("a new subscriber got {seen:?} of {topic} instead of {number}");
                 self.violate(Invariant::Retained, &text);
             }
         }
@@ -249,7 +246,7 @@ fn ledger_finds_stale_and_missing_retained_values() {
     let expected = ledger.retained();
     for (seen, violations) in [(Some(2), 0), (Some(3), 0), (Some(1), 1), (None, 2)] {
         let seen = BTreeMap::from_iter(seen.map(|number| (source, number)));
-        ledger.check_retained(0, &expected, &seen);
+        ledger.check_retained(&expected, &seen);
         let found = ledger.violations.get(&Invariant::Retained);
         assert_eq!(found.map_or(0, |found| found.count), violations);
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
-use weida_bridge::cluster::shard_of;
 
 use super::client::Client;
 use super::connection::Login;
@@ -20,6 +19,8 @@ use super::plan::Plan;
 const BUSY_DEVICES: usize = 12;
 const QUIET_INTERVAL: Duration = Duration::from_secs(20);
 const WORKERS: usize = 4;
+/// The client ID and the topic of the monitor.
+const MONITOR: &str = "monitor";
 
 /// The totals at one time.
 #[derive(Clone, Copy)]
@@ -37,9 +38,9 @@ pub(super) struct Observations {
     pub(super) is_publishing: bool,
     /// Whether the checks at the end of the run were made.
     pub(super) has_finished: bool,
-    /// Whether the offline sessions should fetch their messages.
+    /// Whether the offline session should fetch its messages.
     pub(super) is_collecting: bool,
-    /// The number of clients, without the offline sessions.
+    /// The number of clients, without the offline session.
     pub(super) clients: usize,
     /// The number of sessions that wait for their first SUBACK.
     pub(super) subscribing: usize,
@@ -48,14 +49,12 @@ pub(super) struct Observations {
     pub(super) takeovers: u64,
     /// The connections that a takeover has replaced, and that are still open.
     pub(super) replaced_connections: usize,
-    /// For each shard, the times at which it acknowledged a message of its monitor.
-    pub(super) pulses: Vec<Vec<Duration>>,
-    /// For each busy device, the times of its PUBACKs, which also depend on other shards and a route.
+    /// The times of the monitor's PUBACKs.
+    pub(super) pulses: Vec<Duration>,
+    /// For each busy device, the times of its PUBACKs, which also depend on a route.
     pub(super) device_pulses: [Vec<Duration>; BUSY_DEVICES],
-    /// When each request of a client that stayed connected was sent and answered.
-    pub(super) stalls: Vec<(Duration, Duration)>,
-    /// For each shard, the source of its monitor.
-    pub(super) monitors: Vec<usize>,
+    /// The source of the monitor.
+    pub(super) monitor: usize,
     pub(super) samples: Vec<Sample>,
 }
 
@@ -115,19 +114,12 @@ impl Recorder {
     }
 }
 
-/// Returns a client ID that starts with `prefix` and belongs to `shard`.
-pub(super) fn id_on_shard(prefix: &str, shard: usize, shards: usize) -> String {
-    let mut ids = (0..).map(|number| format!("{prefix}-{shard}-{number}"));
-    ids.find(|id| shard_of(id.as_bytes(), shards) == shard)
-        .unwrap()
-}
-
 /// Starts all clients. They subscribe, and publish while [`Observations::is_publishing`] is set.
 ///
 /// - A device publishes to its own topic, and subscribes to that of the next device.
 /// - The workers share a subscription to all devices, and one to the jobs from JetStream.
-/// - Each shard has a monitor, which publishes to itself and quickly gives up on a connection.
-/// - Each shard has an offline session, which subscribes to its monitor and to some busy devices.
+/// - The monitor publishes to itself and quickly gives up on a connection.
+/// - An offline session subscribes to the monitor and to the busy devices.
 ///   Their messages must be stored, whereas one that a subscriber has acknowledged need not be.
 pub(super) fn start(
     plan: &Plan,
@@ -149,7 +141,7 @@ pub(super) fn start(
         },
         filters,
         source: None,
-        monitored_shard: None,
+        is_monitor: false,
         is_offline: false,
         interval: QUIET_INTERVAL,
         next_burst: Instant::now(),
@@ -187,41 +179,25 @@ pub(super) fn start(
     }
     for worker in 0..WORKERS {
         let filters = ["$share/audit/plant/#", "$share/workers/jobs/#"].map(str::to_owned);
-        let id = id_on_shard(
-            &format!("worker-{worker}"),
-            (worker + 1) % plan.shards,
-            plan.shards,
-        );
+        let id = format!("worker-{worker}");
         clients.push(client(clients.len(), id, filters.into()));
     }
-    for shard in 0..plan.shards {
-        let (id, topic) = (
-            id_on_shard("monitor", shard, plan.shards),
-            format!("monitor/{shard}"),
-        );
-        let source =
-            seen.ledger
-                .add_source(&topic, false, &[Flow::Subscription, Flow::OfflineSession]);
-        seen.pulses.push(Vec::new());
-        seen.monitors.push(source);
-        clients.push(Client {
-            source: Some(source),
-            monitored_shard: Some(shard),
-            interval: plan.pace,
-            timeout: Duration::from_secs(2),
-            ..client(clients.len(), id, vec![topic])
-        });
-    }
+    let flows = [Flow::Subscription, Flow::OfflineSession];
+    seen.monitor = seen.ledger.add_source(MONITOR, false, &flows);
+    clients.push(Client {
+        source: Some(seen.monitor),
+        is_monitor: true,
+        interval: plan.pace,
+        timeout: Duration::from_secs(2),
+        ..client(clients.len(), MONITOR.to_owned(), vec![MONITOR.to_owned()])
+    });
     seen.clients = clients.len();
-    for shard in 0..plan.shards {
-        let devices = (shard..BUSY_DEVICES).step_by(plan.shards).map(topic);
-        let filters = devices.chain([format!("monitor/{shard}")]).collect();
-        let id = id_on_shard("offline", shard, plan.shards);
-        clients.push(Client {
-            is_offline: true,
-            ..client(clients.len(), id, filters)
-        });
-    }
+    let mut filters = Vec::from_iter((0..BUSY_DEVICES).map(topic));
+    filters.push(MONITOR.to_owned());
+    clients.push(Client {
+        is_offline: true,
+        ..client(clients.len(), "offline".to_owned(), filters)
+    });
     seen.subscribing = clients.len();
     for client in clients {
         tasks.spawn(client.run());

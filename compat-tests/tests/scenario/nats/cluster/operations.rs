@@ -15,7 +15,6 @@ use weida_testkit::{
 };
 
 use super::acceptance::RECOVERY_TIMEOUT;
-use super::load::id_on_shard;
 use crate::harness::{TIMEOUT, http_get, run_command};
 use crate::nats::NatsClient;
 use crate::raw_mqtt::{encode_string, packet, puback, publish};
@@ -96,6 +95,11 @@ subscribe = ["#"]
     }
 }
 
+/// Returns a SUBSCRIBE packet for QoS 1.
+fn subscribe(filter: &str) -> Vec<u8> {
+    packet(0x82, &[&[0, 1][..], &encode_string(filter), &[1]].concat())
+}
+
 /// An MQTT 3.1.1 connection with a persistent session.
 struct Client {
     stream: BufReader<TcpStream>,
@@ -147,9 +151,8 @@ impl Client {
 
     /// Creates a session that subscribes to all readings, and disconnects.
     async fn subscribe_offline(port: u16) {
-        let subscribe = [&[0, 1][..], &encode_string("plant/#"), &[1]].concat();
         while (Self::connect(port, "reader").await)
-            .request(&packet(0x82, &subscribe))
+            .request(&subscribe("plant/#"))
             .await
             .is_err()
         {}
@@ -179,6 +182,9 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
         .request(&publish("plant/1", 1, b"old"))
         .await
         .unwrap();
+    let mut retained = publish("state", 1, b"on");
+    retained[0] |= 1;
+    device.request(&retained).await.unwrap();
     single.stop(TIMEOUT).await.unwrap();
 
     first.configure(&key, &servers, CLUSTER);
@@ -232,6 +238,16 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     assert!(active.stop(TIMEOUT).await.unwrap().success());
     let mut reader = Client::connect(second.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"old");
+    assert!(reader.has_session);
+    let mut device = Client::connect(second.mqtt, "device").await;
+    device
+        .request(&publish("plant/1", 1, b"new"))
+        .await
+        .unwrap();
+    assert_eq!(reader.next_message().await.unwrap(), b"new");
+    drop(device);
+    reader.request(&subscribe("state")).await.unwrap();
+    assert_eq!(reader.next_message().await.unwrap(), b"on");
     TcpStream::connect(("127.0.0.1", extra)).await.unwrap();
     let ids = [&first, &second].map(|site| std::fs::read(id_file(site)).unwrap());
     assert_eq!(ids[0], ids[1]);
@@ -318,60 +334,8 @@ async fn rebuild_from_a_compacted_log(version: NatsVersion) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn import_spreads_sessions_and_retained_messages_over_the_shards() {
-    const SHARDS: usize = 3;
-    let cluster = |shards| {
-        format!(
-            "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = {shards}\nbind = '127.0.0.1:0'"
-        )
-    };
-    let subscribe = |filter| packet(0x82, &[&[0, 1][..], &encode_string(filter), &[1]].concat());
-    let servers = [NatsServer::start(NatsVersion::Current).await];
-    let (first, second) = (Site::new(), Site::new());
-    let key = first.folder.path().join("key");
-    let readers = Vec::from_iter((0..SHARDS).map(|shard| id_on_shard("reader", shard, SHARDS)));
-    first.configure(&key, &servers, "");
-    let mut single = first.start("LIF001").await;
-    for id in &readers {
-        let mut reader = Client::connect(first.mqtt, id).await;
-        reader.request(&subscribe("plant/#")).await.unwrap();
-    }
-    let mut device = Client::connect(first.mqtt, "device").await;
-    device
-        .request(&publish("plant/1", 1, b"old"))
-        .await
-        .unwrap();
-    let mut retained = publish("state", 1, b"on");
-    retained[0] |= 1;
-    device.request(&retained).await.unwrap();
-    single.stop(TIMEOUT).await.unwrap();
-
-    first.configure(&key, &servers, &cluster(SHARDS));
-    let (is_ok, output) = first.command(&["cluster", "import"]).await;
-    assert!(is_ok, "{output}");
-    let _gateway = first.start("LIF001").await;
-    let mut device = Client::connect(first.mqtt, "device").await;
-    device
-        .request(&publish("plant/1", 1, b"new"))
-        .await
-        .unwrap();
-    for id in &readers {
-        let mut reader = Client::connect(first.mqtt, id).await;
-        assert!(reader.has_session, "{id}");
-        assert_eq!(reader.next_message().await.unwrap(), b"old");
-        assert_eq!(reader.next_message().await.unwrap(), b"new");
-        reader.request(&subscribe("state")).await.unwrap();
-        assert_eq!(reader.next_message().await.unwrap(), b"on");
-    }
-
-    second.configure(&key, &servers, &cluster(SHARDS + 1));
-    let (is_ok, output) = second.command(&["run"]).await;
-    assert!(!is_ok && output.contains("shards"), "{output}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams() {
-    const TABLES: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = 2\n\
+    const TABLES: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\n\
         bind = '127.0.0.1:0'\n[[route]]\nname = 'jobs'\nto = { broker = 'nats', subject = 'jobs' }\n\
         from = { listener = 'devices', topic = 'jobs/#' }\n[[credential]]\nfile = 'passwd'";
     const STATUS: &[&str] = &["cluster", "status"];
@@ -385,8 +349,8 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     }
     first.configure(&key, &servers, TABLES);
     second.configure(&key, &servers, &TABLES.replace("jobs/#", "tasks/#"));
-    let _survivor = first.start("LIF001").await;
-    let mut victim = second.start("CLU002").await;
+    let mut victim = second.start("LIF001").await;
+    let _survivor = first.start("CLU001").await;
     first.expect(STATUS, "in [[route]]; make them equal").await;
     second.configure(&key, &servers, TABLES);
     assert!(second.command(&["reload"]).await.0);
@@ -394,23 +358,21 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         let cluster = &first.status().await["cluster"];
         let gateways = cluster["gateways"].as_array()?;
         let is_fine =
-            |gateway: &Value| gateway["problem"].is_null() && gateway["shards"] != json!([]);
+            |gateway: &Value| gateway["problem"].is_null() && gateway["state"] == "running";
         gateways.iter().all(is_fine).then_some(())
     };
     assert!(eventually_some(is_settled, TIMEOUT).await.is_some());
-    Client::subscribe_offline(first.mqtt).await;
-    let mut device = Client::connect(first.mqtt, "device").await;
+    Client::subscribe_offline(second.mqtt).await;
+    let mut device = Client::connect(second.mqtt, "device").await;
     device
         .request(&publish("plant/1", 1, b"kept"))
         .await
         .unwrap();
-    first.expect(&["routes", "pause", "jobs"], "paused").await;
+    second.expect(&["routes", "pause", "jobs"], "paused").await;
     assert!(first.command(&["bans", "add", "client-id:thief"]).await.0);
     let assert_is_paused = async |route| {
-        for shard in ["0", "1"] {
-            let show = ["routes", "show", route, "--shard", shard];
-            first.expect(&show, r#""state": "paused""#).await;
-        }
+        let show = ["routes", "show", route];
+        first.expect(&show, r#""state": "paused""#).await;
     };
 
     victim.kill().unwrap();
@@ -424,7 +386,7 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     assert!(first.command(&["reload"]).await.0);
     assert_is_paused("work").await;
 
-    // The gateway restarts when it loses its shards, and must not read these edits then.
+    // The gateway restarts when it loses the log, and must not read these edits then.
     let pem = std::fs::read(&key).unwrap();
     for file in [&key, &passwords[0]] {
         std::fs::write(file, "a mistake").unwrap();
@@ -432,14 +394,12 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     first.configure(&key, &servers, &format!("{TABLES}\ntyping = 'mistake'"));
     assert!(!first.command(&["reload"]).await.0);
     let nats = NatsClient::connect(&servers[0]).await;
-    for stream in ["MEMBERS", "CLUSTER", "SHARD_1"] {
+    for stream in ["MEMBERS", "CLUSTER"] {
         let delete = format!("STREAM.DELETE.WEIDA_{stream}_plant");
         assert_eq!(nats.api_request(&delete, json!({})).await["success"], true);
     }
-    first
-        .expect(&["status"], "2 of 2 shards are unavailable")
-        .await;
     first.expect(STATUS, "cluster recover").await;
+    assert!(!first.command(&["status", "--ready"]).await.0);
 
     first.configure(&key, &servers, &renamed);
     std::fs::write(&key, pem).unwrap();
@@ -447,11 +407,14 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     let backup = first.folder.path().join("backup");
     let (is_ok, output) = (first.command(&["store", "backup", backup.to_str().unwrap()])).await;
     assert!(!is_ok && output.contains("has lost data"), "{output}");
-    // The copies of a stopped gateway may be outdated.
+    // The copy of a stopped gateway may be outdated.
     let (is_ok, output) = second.command(&["cluster", "recover"]).await;
     assert!(!is_ok && output.contains("start all gateways"), "{output}");
     let (is_ok, output) = first.command(&["cluster", "recover"]).await;
-    assert!(is_ok && output.contains("shard 1 was restored"), "{output}");
+    assert!(
+        is_ok && output.contains("the store was restored"),
+        "{output}"
+    );
     let mut reader = Client::connect(first.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"kept");
     assert_is_paused("work").await;
@@ -460,7 +423,7 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         first
             .folder
             .path()
-            .join("data/cluster-copy.replaced/shard-1")
+            .join("data/cluster-copy.replaced")
             .is_dir()
     );
 
@@ -478,43 +441,36 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_without_a_stream_or_a_copy_continues_empty_once_its_loss_is_accepted() {
-    const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = 2\n\
+async fn cluster_without_a_stream_or_a_copy_continues_empty_once_its_loss_is_accepted() {
+    const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\n\
         bind = '127.0.0.1:0'";
     let (servers, site) = ([NatsServer::start(NatsVersion::Current).await], Site::new());
     site.configure(&site.folder.path().join("key"), &servers, CLUSTER);
-    let (reader_id, device_id) = (id_on_shard("reader", 0, 2), id_on_shard("device", 1, 2));
     let send_and_receive = async |payload: &[u8]| {
-        let mut reader = Client::connect(site.mqtt, &reader_id).await;
-        if !reader.has_session {
-            let subscribe = [&[0, 1][..], &encode_string("plant/#"), &[1]].concat();
-            reader.request(&packet(0x82, &subscribe)).await.unwrap();
-        }
-        let mut device = Client::connect(site.mqtt, &device_id).await;
+        let mut reader = Client::connect(site.mqtt, "reader").await;
+        assert!(!reader.has_session);
+        reader.request(&subscribe("plant/#")).await.unwrap();
+        let mut device = Client::connect(site.mqtt, "device").await;
         let exactly_once = [&encode_string("plant/1")[..], &[0, 1], payload].concat();
         device.request(&packet(0x34, &exactly_once)).await.unwrap();
         device.request(&packet(0x62, &[0, 1])).await.unwrap();
-        // The reader's last PUBACK may not have been stored.
-        while reader.next_message().await.unwrap() != payload {}
+        assert_eq!(reader.next_message().await.unwrap(), payload);
     };
-    // The second owner of shard 1 skips sequence numbers.
-    for payload in [b"1", b"2"] {
-        let mut gateway = site.start("LIF001").await;
-        send_and_receive(payload).await;
-        gateway.stop(TIMEOUT).await.unwrap();
-    }
+    let mut gateway = site.start("LIF001").await;
+    send_and_receive(b"1").await;
+    gateway.stop(TIMEOUT).await.unwrap();
 
     let nats = NatsClient::connect(&servers[0]).await;
-    let deleted = nats.api_request("STREAM.DELETE.WEIDA_SHARD_1_plant", json!({}));
+    let deleted = nats.api_request("STREAM.DELETE.WEIDA_CLUSTER_plant", json!({}));
     assert_eq!(deleted.await["success"], true);
-    std::fs::remove_dir_all(site.folder.path().join("data/cluster-copy/shard-1")).unwrap();
+    std::fs::remove_dir_all(site.folder.path().join("data/cluster-copy")).unwrap();
     let _gateway = site.start("CLU006").await;
     site.expect(&["cluster", "recover"], "add `--accept-loss`")
         .await;
     let (is_ok, output) = site.command(&["cluster", "recover", "--accept-loss"]).await;
     assert!(
-        is_ok && output.contains("shard 1 continues empty"),
+        is_ok && output.contains("the store continues empty"),
         "{output}"
     );
-    send_and_receive(b"3").await;
+    send_and_receive(b"2").await;
 }

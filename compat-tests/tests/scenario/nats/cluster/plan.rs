@@ -19,7 +19,6 @@ pub(super) struct Plan {
     pub(super) subnet: u8,
     pub(super) gateway: PathBuf,
     pub(super) seed: u64,
-    pub(super) shards: usize,
     pub(super) devices: usize,
     pub(super) lease: Duration,
     /// The interval of the fastest clients, which sets the resolution of the measured pauses.
@@ -43,7 +42,6 @@ pub(super) fn plans() -> Vec<Plan> {
         subnet: 0,
         gateway: setting("WEIDA_CLUSTER_GATEWAY").unwrap_or_else(|| bin("weida-gateway").unwrap()),
         seed,
-        shards: 3,
         devices: 6,
         pace: Duration::from_millis(500),
         lease: Duration::from_secs(5),
@@ -51,14 +49,13 @@ pub(super) fn plans() -> Vec<Plan> {
         faults: Vec::new(),
     };
     if is_long() {
-        (base.shards, base.devices) = (6, 3000);
+        base.devices = 3000;
         base.pace = Duration::from_millis(200);
         (base.lease, base.period) = (Duration::from_secs(20), Duration::from_secs(30));
         base.faults.extend(Fault::ALL);
-        base.faults.extend(Fault::ALL.choose_multiple(&mut rng, 6));
+        base.faults.extend(Fault::ALL.choose_multiple(&mut rng, 5));
         base.faults.shuffle(&mut rng);
     }
-    base.shards = setting("WEIDA_CLUSTER_SHARDS").unwrap_or(base.shards);
     base.devices = setting("WEIDA_CLUSTER_CLIENTS").unwrap_or(base.devices);
     if let Some(names) = setting::<String>("WEIDA_CLUSTER_FAULTS") {
         let find = |name| {
@@ -73,29 +70,14 @@ pub(super) fn plans() -> Vec<Plan> {
     if !base.faults.is_empty() {
         return vec![base];
     }
-    let parts: [(usize, &[Fault]); 4] = [
-        (1, &[KillGateway, DrainGateway, PauseGateway, LoseQuorum]),
-        (
-            base.shards,
-            &[
-                KillGateway,
-                CutGatewayFromGateways,
-                PauseGateway,
-                RestartGateways,
-            ],
-        ),
-        (
-            base.shards,
-            &[IsolateGateway, CutServerFromServers, WipeReplica],
-        ),
-        (
-            base.shards,
-            &[CutGatewayFromNats, PauseServer, TruncateReplica],
-        ),
+    let parts: [&[Fault]; 4] = [
+        &[KillGateway, DrainGateway, PauseGateway, LoseQuorum],
+        &[KillStandby, CutGatewayFromGateways, RestartGateways],
+        &[IsolateGateway, CutServerFromServers, WipeReplica],
+        &[CutGatewayFromNats, PauseServer, TruncateReplica],
     ];
-    let plan = |(subnet, (shards, faults)): (u8, (usize, &[Fault]))| Plan {
+    let plan = |(subnet, faults): (u8, &[Fault])| Plan {
         subnet,
-        shards,
         faults: faults.to_vec(),
         ..base.clone()
     };

@@ -32,7 +32,7 @@ impl Incident {
     }
 
     /// Returns the time until the last outage that began before the repair ended, and the longest
-    /// outage before `next`, which includes the handovers back to a repaired gateway.
+    /// outage before `next`.
     fn outages(
         &self,
         next: Duration,
@@ -69,12 +69,7 @@ fn markdown(
     incidents: &[Incident],
     seen: &Observations,
 ) -> Result<String, std::fmt::Error> {
-    let Plan {
-        seed,
-        shards,
-        lease,
-        ..
-    } = plan;
+    let Plan { seed, lease, .. } = plan;
     let Observations {
         clients,
         reconnects,
@@ -95,7 +90,7 @@ fn markdown(
         .sum();
     let mut text = format!(
         "# Cluster fault test: {verdict}\n\n\
-         Three gateways with `shards = {shards}` and a lease of {lease:?}, three NATS servers and \
+         Three gateways with a lease of {lease:?}, three NATS servers and \
          HAProxy ran in network namespaces on one machine with {cores} cores. {clients} persistent \
          MQTT clients had {acknowledged} QoS 1 messages acknowledged in {} s, and reconnected \
          {reconnects} times. {takeovers} session takeovers were checked. The seed was {seed}.\n\n\
@@ -104,7 +99,7 @@ fn markdown(
         ledger.clock
     );
     for (invariant, statement) in Invariant::ALL {
-        let needs_end = matches!(invariant, Invariant::NoLoss | Invariant::Balance);
+        let needs_end = invariant == Invariant::NoLoss;
         let result = match ledger.violations.get(&invariant) {
             Some(found) => format!(
                 "**{} violations**: {}",
@@ -129,18 +124,15 @@ fn markdown(
     text += &format!(
         "\n## Faults\n\n\
         Times are in seconds after the fault, and a dash means no pause of {shortest:?} or more.\n\n\
-        - A shard serves when a client that connects through the balancer gets PUBACKs for messages \
-        that the shard must store.\n\
-        - A device's PUBACKs also wait for other shards and for the route's stream.\n\
-        - An unaffected client is a clean session that stays connected. Its stall is the longest \
-        wait for the SUBACK of a new filter, or for the PUBACK of a retained message to which all \
-        shards subscribe. Both need JetStream, so they also wait for its elections.\n\
-        - The longest pauses include handovers and elections after the repair.\n\
+        - The cluster serves when a client behind the balancer gets PUBACKs for messages \
+        that must be stored.\n\
+        - A device's PUBACKs also wait for the route's stream.\n\
+        - The longest pauses include elections after the repair.\n\
         - The cluster has recovered when all clients are connected and have their PUBACKs, and \
         JetStream's replicas are current.\n\n\
-        | | At | Fault | All shards serve | Longest pause of a shard | Longest pause of a device \
-        | Longest stall of an unaffected client | Repaired | Recovered | Gateways fenced |\n\
-        | ---: | ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n"
+        | | At | Fault | Cluster serves | Longest pause | Longest pause of a device \
+        | Repaired | Recovered | Gateways fenced |\n\
+        | ---: | ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n"
     );
     let seconds = |time: Duration| format!("{:.1}", time.as_secs_f64());
     for (index, incident) in incidents.iter().enumerate() {
@@ -153,19 +145,16 @@ fn markdown(
         let next = incidents
             .get(index + 1)
             .map_or(Duration::MAX, |next| next.started);
-        let [serving, pause] = incident.outages(next, &seen.pulses, shortest);
+        let [serving, pause] = incident.outages(next, std::slice::from_ref(&seen.pulses), shortest);
         let [_, wait] = incident.outages(next, &seen.device_pulses, shortest);
-        let stalls = seen.stalls.iter();
-        let stalls = stalls.filter(|(_, end)| (*started..next).contains(end));
-        let stall = stalls.map(|(start, end)| *end - *start).max();
-        let [serving, pause, wait, stall] =
-            [serving, pause, wait, stall].map(|time| time.map_or_else(|| "-".to_owned(), seconds));
+        let [serving, pause, wait] =
+            [serving, pause, wait].map(|time| time.map_or_else(|| "-".to_owned(), seconds));
         let [repaired, recovered] =
             [incident.repaired, incident.recovered].map(|time| seconds(time - *started));
         let (number, at) = (index + 1, started.as_secs());
         writeln!(
             text,
-            "| {number} | {at} | {description} | {serving} | {pause} | {wait} | {stall} | \
+            "| {number} | {at} | {description} | {serving} | {pause} | {wait} | \
              {repaired} | {recovered} | {fencings} |"
         )?;
     }
