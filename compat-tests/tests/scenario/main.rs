@@ -49,6 +49,5 @@ mod sockets;
 mod spool;
 mod streaming;
 mod traces;
-mod upgrade;
 #[path = "../shared/zmq_config.rs"]
 mod zmq_config;
