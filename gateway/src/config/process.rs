@@ -170,8 +170,7 @@ pub(super) struct StoreTable {
     replay_window: Time<0, YEAR>,
     /// `log` is a folder of checksummed files. `memory` is lost when the process exits.
     engine: StoreEngine,
-    /// The folder, relative to `data_dir`. The default is `store`. An ending `.redb`, from earlier
-    /// versions, is ignored.
+    /// The folder, relative to `data_dir`. The default is `store`.
     path: Option<String>,
     /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
     /// failure loses acknowledged messages.
@@ -225,13 +224,7 @@ pub enum SyncMode {
 }
 
 pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> StoreSettings {
-    let mut section = root.section("store");
-    if section.text("engine") == Some("fjall") {
-        report!(out, error "E004" at section.value("engine"),
-            "the engine fjall was removed, and its folder cannot be converted";
-            help: "let the previous version deliver its stored messages, then remove `engine` and `path`");
-        section = section.without(&["engine"]);
-    }
+    let section = root.section("store");
     let table: StoreTable = section.parse(out).unwrap_or_default();
     if table.engine == StoreEngine::Memory {
         warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
@@ -240,7 +233,7 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
     StoreSettings {
         is_copy: false,
         engine: table.engine,
-        path: data_dir.join(path.strip_suffix(".redb").unwrap_or(path)),
+        path: data_dir.join(path),
         sync: table.sync,
         group_max_delay: GROUP_MAX_DELAY,
         max_bytes: table.max_bytes.as_u64(),

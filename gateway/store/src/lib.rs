@@ -127,9 +127,7 @@ impl fmt::Display for DamageKind {
             Self::IndexRebuilt => {
                 "the index was rebuilt, so removed records may be back and losses cannot be counted"
             }
-            Self::Earlier => {
-                "records were lost in an earlier run, or in the file of an earlier version"
-            }
+            Self::Earlier => "records were lost in an earlier run",
         })
     }
 }

@@ -14,11 +14,8 @@ const MARKER: &str = "last-store-path";
 
 /// Logs and counts it if the store is about to be created, although `data_dir` has had one.
 pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics: &MetricsScope) {
-    // Early development builds kept their store in this file, which cannot be read any more.
-    let redb = settings.path.with_added_extension("redb");
-    let redb = redb.is_file().then(|| redb.as_os_str().as_bytes().to_vec());
-    let last = std::fs::read(data_dir.join(MARKER)).ok().or(redb);
-    let (StoreEngine::Log, Some(last)) = (settings.engine, last) else {
+    let last = std::fs::read(data_dir.join(MARKER));
+    let (StoreEngine::Log, Ok(last)) = (settings.engine, last) else {
         return;
     };
     let is_empty = match Directory::new(&settings.path).list() {
