@@ -2,7 +2,6 @@
 //!
 //! A property that both versions have uses one name, so a route between them maps it.
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
@@ -49,8 +48,6 @@ pub(crate) const MQTT_RESPONSE_TOPIC: &str = "mqtt.response-topic";
 
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
-/// The name prefix of the separate header in which earlier versions stored a header's type letter.
-const LEGACY_TYPE_PREFIX: &str = "amqp.t.";
 /// Set in the type code of an application header that is named like a property.
 const NOT_A_PROPERTY: u8 = 0x80;
 
@@ -129,20 +126,11 @@ pub(crate) enum Field<'a> {
 
 /// Iterates over the headers that a sink may write, with their values and types.
 pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str, HeaderType)> {
-    // Such messages may still come from a spool or from an older gateway.
-    let legacy_types = headers.iter().filter_map(|(name, letter)| {
-        Some((
-            name.strip_prefix(LEGACY_TYPE_PREFIX)?,
-            letter.bytes().next()?,
-        ))
-    });
-    let legacy_types: HashMap<&str, u8> = legacy_types.collect();
     let allowed = headers
         .iter_typed()
         .filter(|(name, ..)| !is_reserved(name, HeaderDirection::External));
-    allowed.map(move |(name, text, value_type)| {
-        let code = legacy_types.get(name).copied();
-        let code = code.unwrap_or_else(|| value_type.code());
+    allowed.map(|(name, text, value_type)| {
+        let code = value_type.code();
         let is_property = match name {
             MESSAGE_ID | CONTENT_ENCODING => code & NOT_A_PROPERTY == 0,
             _ => is_protocol_field(name),

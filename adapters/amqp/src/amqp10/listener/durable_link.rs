@@ -96,9 +96,7 @@ impl DurableLink {
         let mut local_states = Vec::new();
         for stored in stored {
             let tag_bytes = delivery_tag(stored.number);
-            let Some(delivery) = address.restore(stored) else {
-                continue;
-            };
+            let delivery = UnsettledDelivery::from(stored);
             local_states.push((Value::Binary(tag_bytes.clone()), Value::Null));
             let remote_state = remote_states
                 .as_ref()

@@ -88,9 +88,11 @@ impl AttachTracker {
         (client, container_id): (&ClientIdentity, &str),
         peer_addr: SocketAddr,
     ) -> Option<CompletedAttach> {
-        let mut request = AcquireRequest {
+        // A certificate's subject owns its links, so that they survive a renewal.
+        let subject = client.certificate_subject();
+        let request = AcquireRequest {
             shared: Arc::clone(shared),
-            principal: client.principal().clone(),
+            principal: subject.unwrap_or_else(|| client.principal().clone()),
             container_id: container_id.into(),
             name: attach.name.clone(),
             role: attach.role,
@@ -104,16 +106,6 @@ impl AttachTracker {
             takeover: Arc::clone(&self.takeover),
             peer_addr,
         };
-        // A certificate's subject owns its links, so that they survive a renewal. Earlier versions
-        // stored them under the certificate's key.
-        if let Some(subject) = client.certificate_subject()
-            && !shared
-                .termini
-                .iter()
-                .any(|termini| termini.contains(&request.key()))
-        {
-            request.principal = subject;
-        }
         let terminus = request.terminus();
         let mut acquiring = Box::pin(async move {
             let acquired = timeout(ACQUIRE_TIMEOUT, request.acquire()).await;

@@ -126,7 +126,7 @@ pub(crate) struct StoredMessage {
     pub(crate) number: u64,
     pub(crate) row: StoredRow,
     pub(crate) envelope: Envelope,
-    pub(crate) subject: Option<String>,
+    pub(crate) subject: String,
     /// The number of failed deliveries, and how often receivers returned the message.
     pub(crate) attempts: (u32, u32),
 }
@@ -217,11 +217,6 @@ impl TerminusRegistry {
                 self.storage.add_to_totals(&key, value.len() as u64);
             }
         }
-    }
-
-    /// Returns whether a durable link with this key exists.
-    pub(crate) fn contains(&self, key: &LinkKey) -> bool {
-        self.state.lock().links.contains_key(key)
     }
 
     fn quarantine(&self, key: Bytes, value: Bytes) {
@@ -315,7 +310,7 @@ impl TerminusRegistry {
                 rows::decode_row::<MessageRow>(&key, &value),
             ) {
                 (Some(number), Ok(mut message)) => {
-                    let subject = message.subject.take();
+                    let subject = std::mem::take(&mut message.subject);
                     let location = (message.listener.clone(), message.address.clone());
                     let attempts = (message.failed, message.returns);
                     let bytes = value.len() as u64;

@@ -164,9 +164,9 @@ pub(crate) struct MessageRow {
     /// The topic in weida syntax.
     #[serde(rename = "t")]
     topic: String,
-    /// The subject to send the message with. Earlier versions did not store one.
-    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
-    pub(super) subject: Option<String>,
+    /// The subject to send the message with.
+    #[serde(rename = "s")]
+    pub(super) subject: String,
     #[serde(rename = "p")]
     payload: Bytes,
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
@@ -225,7 +225,7 @@ impl MessageRow {
             listener: location.0.into(),
             address: location.1.into(),
             topic: topic.unwrap_or_else(|_| envelope.topic.as_str().to_owned()),
-            subject: Some(subject.to_owned()),
+            subject: subject.to_owned(),
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
             trace: trace.map(|trace| (trace.parent.clone(), trace.state.clone())),
@@ -366,33 +366,6 @@ mod tests {
         let original = after.into_original();
         assert_eq!((original.payload, original.topic), ("old".into(), topic));
         assert_eq!(original.session, before.session);
-    }
-
-    #[test]
-    fn row_without_subject_and_header_types_loads() {
-        use ciborium::Value::{Array, Bytes as Octets};
-        let fields: [(&str, ciborium::Value); 8] = [
-            ("l", "amqp".into()),
-            ("a", "out".into()),
-            ("t", "a.b".into()),
-            ("p", Octets(b"x".to_vec())),
-            ("m", Array(vec![Array(vec!["site".into(), "1".into()])])),
-            ("n", Array(vec![1.into(), 2.into()])),
-            ("f", 0.into()),
-            ("r", 0.into()),
-        ];
-        let key = TerminusId::random().message(7);
-        let value = encode_row(&key, &std::collections::BTreeMap::from(fields));
-        let row: MessageRow = decode_row(&key, &value).unwrap();
-        assert_eq!(row.subject, None);
-        let envelope = row.into_envelope().unwrap();
-        assert_eq!(envelope.topic, Topic::new(&WEIDA, "a.b"));
-        assert!(
-            envelope
-                .headers
-                .iter_typed()
-                .eq([("site", "1", HeaderType::TEXT)])
-        );
     }
 
     /// Two principals with the same container ID and link name have different links.

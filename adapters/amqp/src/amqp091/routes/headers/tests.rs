@@ -280,12 +280,6 @@ fn oversized_headers_and_invalid_names_are_rejected() {
 }
 
 #[test]
-fn legacy_type_headers_are_applied() {
-    let old = envelope(&[("count", "5"), ("amqp.t.count", "I")]);
-    assert_eq!(build(&old).headers, [("count".into(), Value::I32(5))]);
-}
-
-#[test]
 fn expiration_is_in_milliseconds() {
     let mut converted = envelope(&[]);
     let now = converted.received_at;

@@ -170,18 +170,19 @@ fn payload_cannot_add_sections() {
 
 #[test]
 fn properties_of_other_protocols_are_mapped() {
-    let message = build(&envelope(&[
+    let mut envelope = envelope(&[
         ("amqp.persistent", "1"),
         ("amqp.timestamp", "1700000000"),
         ("amqp.type", "order"),
         ("mqtt.correlation", "YWJj"),
         ("mqtt.response-topic", "answers/7"),
         ("amqp.annotation.x-cc", "elsewhere"),
-        ("count", "-5"),
-        ("amqp.t.count", "I"),
-        ("tag", "a"),
-        ("tag", "b"),
-    ]));
+    ]);
+    let integer = weida_bridge::HeaderType::from_code(b'I');
+    envelope.headers.push_typed("count", "-5", integer).unwrap();
+    envelope.headers.push("tag", "a").unwrap();
+    envelope.headers.push("tag", "b").unwrap();
+    let message = build(&envelope);
     let properties = &message.properties;
     assert!(message.header.durable);
     assert_eq!(properties.creation_time, Some(1_700_000_000_000));

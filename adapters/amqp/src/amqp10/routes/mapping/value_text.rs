@@ -78,13 +78,9 @@ fn format_uuid(bytes: [u8; 16]) -> String {
 }
 
 fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    match text.len() {
-        36 => Some(
-            u128::from_str_radix(&text.replace('-', ""), 16)
-                .ok()?
-                .to_be_bytes(),
-        ),
-        // Earlier versions wrote base64url.
-        _ => from_base64url(text)?.try_into().ok(),
+    if text.len() != 36 {
+        return None;
     }
+    let number = u128::from_str_radix(&text.replace('-', ""), 16).ok()?;
+    Some(number.to_be_bytes())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use weida_bridge::{DropCause, Envelope, Outcome, ReservedNames};
+use weida_bridge::{DropCause, Envelope, Outcome};
 
 use super::OutgoingAddress;
 use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, strip_slash};
@@ -14,6 +14,20 @@ use crate::amqp10::termini::{StoredMessage, TerminusRegistry};
 
 /// The delay after a store failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl From<StoredMessage> for UnsettledDelivery {
+    fn from(stored: StoredMessage) -> Self {
+        Self {
+            envelope: Arc::new(stored.envelope),
+            subject: stored.subject,
+            owner: DeliveryOwner::Store(stored.row),
+            delivery_count: stored.attempts.0,
+            return_count: stored.attempts.1,
+            declined_by: Vec::new(),
+            request: None,
+        }
+    }
+}
 
 impl OutgoingAddress {
     /// Requeues orphaned messages for this address, and dead-letters rejected ones. Never returns.
@@ -37,10 +51,8 @@ impl OutgoingAddress {
                 self.wait_for_capacity().await;
                 match termini.next_orphan(&mut cursor).await {
                     Ok(Some(stored)) => {
-                        if let Some(message) = self.restore(stored) {
-                            self.queue.lock().requeue(message, Instant::now());
-                            self.wake();
-                        }
+                        self.queue.lock().requeue(stored.into(), Instant::now());
+                        self.wake();
                     }
                     Ok(None) => break,
                     Err(error) => {
@@ -55,33 +67,6 @@ impl OutgoingAddress {
                 }
             }
         }
-    }
-
-    /// Prepares a stored message for sending. Dead-letters it if it has no valid subject.
-    pub(crate) fn restore(&self, stored: StoredMessage) -> Option<UnsettledDelivery> {
-        let render = || {
-            self.config
-                .route
-                .destination_name(&stored.envelope, &ReservedNames::NONE)
-        };
-        let subject = stored.subject.map_or_else(render, Ok);
-        let mut message = UnsettledDelivery {
-            envelope: Arc::new(stored.envelope),
-            subject: String::new(),
-            owner: DeliveryOwner::Store(stored.row),
-            delivery_count: stored.attempts.0,
-            return_count: stored.attempts.1,
-            declined_by: Vec::new(),
-            request: None,
-        };
-        match subject {
-            Ok(subject) => message.subject = subject,
-            Err(error) => {
-                self.fail(message, Outcome::Dropped(error.cause), error);
-                return None;
-            }
-        }
-        Some(message)
     }
 
     /// Waits while too many returned bytes are queued.
