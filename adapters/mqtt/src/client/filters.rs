@@ -79,8 +79,7 @@ impl SessionFilters {
         let filters = stored.iter().filter_map(|row| {
             Some(SessionFilter {
                 filter: TopicFilter::parse(&row.filter).ok()?,
-                // Earlier builds set No Local, and stored neither options nor identifier.
-                no_local: row.id.is_none() || row.options().is_some_and(|options| options.no_local),
+                no_local: row.options().is_some_and(|options| options.no_local),
                 outlived: row.outlived.clone(),
                 removed: row.removed,
                 generation: row.generation,

@@ -74,19 +74,9 @@ fn session_row_encoding_is_stable() {
     );
     let heartbeat = HeartbeatRow {
         at: 1_767_225_600_000,
-        wall: None,
+        wall: 7,
         beat: 60_000,
         uptime: None,
-    };
-    assert_encoding(
-        &keys::listeners_heartbeat(),
-        "4d6d7174742d6c6173742d7365656e",
-        &heartbeat,
-        "01a261741b0000019b76daa800616219ea6017f906fb",
-    );
-    let heartbeat = HeartbeatRow {
-        wall: Some(7),
-        ..heartbeat
     };
     assert_encoding(
         &keys::listeners_heartbeat(),

@@ -310,7 +310,7 @@ impl<'a> MessageRow<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WillRow<'a> {
     /// Will Delay Interval in seconds.
-    #[serde(rename = "w", default)]
+    #[serde(rename = "w")]
     pub delay_secs: u32,
     /// Message Expiry Interval in seconds, counted from publication.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
@@ -327,8 +327,8 @@ pub struct HeartbeatRow {
     #[serde(rename = "t")]
     pub at: u64,
     /// The system clock at that time, from which the next start computes the downtime.
-    #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
-    pub wall: Option<u64>,
+    #[serde(rename = "w")]
+    pub wall: u64,
     /// Heartbeat interval in milliseconds. The process stopped within this time.
     #[serde(rename = "b")]
     pub beat: u64,
@@ -341,7 +341,7 @@ impl HeartbeatRow {
     pub(super) fn reading(self) -> ClockReading {
         ClockReading {
             at: self.at,
-            wall: self.wall.unwrap_or(self.at),
+            wall: self.wall,
             uptime: self.uptime,
         }
     }

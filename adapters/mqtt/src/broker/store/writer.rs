@@ -319,7 +319,7 @@ impl StoreWriter {
         let now = self.clock.read();
         let heartbeat = HeartbeatRow {
             at: now.at,
-            wall: Some(now.wall),
+            wall: now.wall,
             uptime: now.uptime,
             beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
                 .unwrap_or(u64::MAX),

@@ -22,7 +22,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     pub(super) fn on_publish(&mut self, mut publish: Publish, defect: Option<PublishDefect>) {
         self.count_load(&publish);
         if self.granted.is_artemis {
-            // They may be left from an earlier build, and would hide the copy from other routes.
+            // Artemis is recognized only by its default limits, so an earlier connection may have
+            // subscribed with identifiers. They would hide the copy from other routes.
             publish.properties.subscription_ids = std::iter::empty().collect();
         }
         let (metrics, qos) = (&self.session.metrics, publish.qos);

@@ -424,10 +424,10 @@ async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
     let sources = vec![source("wide", "p/#", 1), source("alarms", "p/+/alarm", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
     let mut peer = fixture.accept_connection(true).await;
-    let legacy_id = SubscriptionId::new(1).unwrap();
+    let unknown_id = SubscriptionId::new(1).unwrap();
     for (packet_id, topic, subscription, seen) in [
         (1, "p/7/temp", subscription_id_of("p/+/temp"), (1, 0)),
-        (2, "p/7/temp", legacy_id, (2, 0)),
+        (2, "p/7/temp", unknown_id, (2, 0)),
         (3, "p/7/alarm", subscription_id_of("p/+/alarm"), (2, 1)),
     ] {
         peer.write(&queued(topic, subscription, packet_id)).await;
@@ -570,8 +570,11 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let mut stored = load_stored_broker(&store).await;
     let (rows, _) = stored.session("b", "gw");
     rows.save_session(Vec::new());
-    // The row format of earlier builds, which implies No Local.
-    rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
+    let options = SubscribeOptions {
+        no_local: true,
+        ..SubscribeOptions::default()
+    };
+    rows.put_filter(&FilterRow::new("a/#", options, None));
     let stop = CancellationToken::new();
     let writing = stored.writer.run(BodyRefCounts::default(), stop);
     assert!(timeout(Duration::from_secs(1), writing).await.is_err());

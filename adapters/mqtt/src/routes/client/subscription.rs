@@ -25,8 +25,8 @@ pub(crate) enum SubscriptionStatus {
 /// Returns the Subscription Identifier of a filter.
 ///
 /// The broker stores identifiers with the messages that it queues. An identifier is therefore a
-/// hash of its filter, so that it stays the same when other routes change. Bit 27 is always set, to
-/// avoid the small sequential identifiers that earlier builds assigned.
+/// hash of its filter, so that it stays the same when other routes change. Bit 27 is always set,
+/// because 0 is not a valid identifier.
 pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
     let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
     let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
