@@ -96,8 +96,7 @@ async fn peer_that_never_reports_is_shown_in_the_route_state_and_gets_no_duplica
     assert_eq!(gateway.state("up"), (RouteState::Flowing, String::new()));
 }
 
-/// The peer ends its report before it covers the whole payload, as an older gateway does whenever
-/// it cannot deliver.
+/// The peer ends its report before it covers the whole payload.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_report_is_shown_in_the_route_state_and_never_dead_lettered() {
     let peer = Peer::new();

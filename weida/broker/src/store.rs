@@ -140,7 +140,6 @@ pub struct SubscriptionRecord {
     /// How long it has been without a consumer while the queue was running.
     pub absent_millis: u64,
     /// The number of missed messages that its consumer has not been told of.
-    #[serde(default)]
     pub missed: u64,
 }
 

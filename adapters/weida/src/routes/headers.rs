@@ -390,8 +390,6 @@ pub(crate) fn encode_resync_query(known: u64) -> TransferMeta {
         ..TransferMeta::default()
     };
     insert(&mut meta.extensions, RESYNC_QUERY, known);
-    // A gateway that does not know queries refuses this version, instead of routing a message.
-    insert(&mut meta.extensions, WRAPPED, 0_u64);
     meta
 }
 

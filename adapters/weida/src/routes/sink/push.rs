@@ -5,8 +5,7 @@
 //! report from the peer's application (`docs/wire-protocol.md#cursors`). Neither wait has a
 //! timeout: a message is resent only after the peer has rejected it or the connection has ended.
 //!
-//! A peer counts as a gateway only if it announces the gateway capability, which older gateways do
-//! not.
+//! A peer counts as a gateway only if it announces the gateway capability.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -570,7 +569,7 @@ impl PendingReport {
         }
         let reason = format!(
             "the peer ended its delivery report without `{:?}`; make it report that level, or set \
-             ack_on = \"receipt\" (an older gateway does this if it cannot deliver)",
+             ack_on = \"receipt\"",
             self.level
         );
         Err(match self.is_resend {
