@@ -332,7 +332,6 @@ impl RouteHandle {
             storage.configure(StorageSettings {
                 bounds: config.dead_letter_bounds,
                 forward: dead_letter_route.map(|route| route.ends.clone()),
-                to_weida: config.is_to_peer(),
             });
         }
     }

@@ -90,13 +90,12 @@ pub struct StoredDeadLetter {
 impl DeadLetterIndex {
     pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
         let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
-        let mut headers = message.headers.iter();
-        let subscription = headers.find(|(name, _)| name == SUBSCRIPTION_HEADER);
+        let subscription = message.headers.get(SUBSCRIPTION_HEADER);
         let overflowed = subscription.filter(|_| row.cause == DropCause::StoreFull.as_str());
         // A message that reached an expression or the destination was read, and may be empty.
         let was_read = row.attempts > 0 || row.error.starts_with(EvalError::PREFIX);
         DeadLetterUsage {
-            overflow_of: overflowed.map(|(_, path)| self.hasher.hash_one(path)),
+            overflow_of: overflowed.map(|path| self.hasher.hash_one(path)),
             lacks_payload: message.payload.is_empty()
                 && !was_read
                 && causes.iter().any(|cause| cause.as_str() == row.cause),
@@ -431,8 +430,7 @@ impl StoredDeadLetter {
             content_type: message.content_type.map(Into::into),
             headers: message
                 .headers
-                .into_iter()
-                .filter(|(name, _)| !weida_bridge::Envelope::is_expression_state(name))
+                .iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             payload: message.payload,

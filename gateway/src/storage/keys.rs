@@ -1,7 +1,7 @@
 //! The key layout of route data in the store.
 //!
 //! ```text
-//! P H(route) lane u16 seq u64     spooled message
+//! P H(route) seq u64              spooled message
 //! D H(route) seq u64              dead letter
 //! H H(route) time+counter u64     delivered message (replay history)
 //! L H(route) 0 u64                what identifies a route after a rename
@@ -9,17 +9,13 @@
 //! X original key                  unreadable row (quarantine)
 //! ```
 //!
-//! `H(route)` is a 16-byte hash of the route's name. The `lane` field is unused and always 0: a
-//! spool delivers in arrival order, regardless of ordering keys.
+//! `H(route)` is a 16-byte hash of the route's name.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weida_bridge::store::{KeyRange, key_hash};
 
 /// The hash of a route's name.
 pub(crate) type RouteHash = [u8; 16];
-
-/// The unused `lane` field of a spool key.
-const LANE: u16 = 0;
 
 /// A table, identified by the first byte of its keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -51,12 +47,9 @@ impl Table {
 
     /// Returns the key of a route's row.
     pub(crate) fn key(self, route: RouteHash, number: u64) -> Bytes {
-        let mut key = BytesMut::with_capacity(1 + 16 + 2 + 8);
+        let mut key = BytesMut::with_capacity(1 + 16 + 8);
         key.put_u8(self as u8);
         key.put_slice(&route);
-        if self == Self::Spool {
-            key.put_u16(LANE);
-        }
         key.put_u64(number);
         key.freeze()
     }
@@ -73,14 +66,6 @@ impl Table {
     pub(crate) fn parse(self, key: &[u8]) -> Option<(RouteHash, u64)> {
         let rest = key.strip_prefix(&[self as u8])?;
         let (route, rest) = rest.split_first_chunk::<16>()?;
-        let rest = match self {
-            Self::Spool => rest.strip_prefix(&LANE.to_be_bytes())?,
-            Self::DeadLetter
-            | Self::History
-            | Self::Route
-            | Self::Subscription
-            | Self::Quarantine => rest,
-        };
         Some((*route, u64::from_be_bytes(rest.try_into().ok()?)))
     }
 }
@@ -109,11 +94,8 @@ mod tests {
             assert_eq!(table.parse(&quarantine_key(&high)), None);
         }
         let key = Table::Spool.key([0xaa; 16], 1);
-        assert_eq!(key.len(), 27);
-        assert_eq!(
-            (key[0], &key[17..]),
-            (b'P', &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..])
-        );
+        assert_eq!(key.len(), 25);
+        assert_eq!((key[0], &key[17..]), (b'P', &[0, 0, 0, 0, 0, 0, 0, 1][..]));
         assert_eq!(Table::DeadLetter.key([0xaa; 16], 1).len(), 25);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::engine::SpoolContents;
@@ -20,7 +21,7 @@ use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
 use super::renames::{RouteRecords, route_name};
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
-use super::row::{DeadLetterRow, MessageRow, Row, decode_row};
+use super::row::{DeadLetterRow, MessageRow, decode_row};
 use super::spool::Spool;
 
 /// Rows per scan. A row can be as large as a message.
@@ -457,7 +458,7 @@ impl TableScanner<'_> {
     /// Visits the rows of `range` with their sizes until `max_bytes` are read, and quarantines
     /// unreadable ones. If the store is too full for that, they stay and are visited as `None`, so
     /// that the process can still start.
-    async fn visit<T: Row>(
+    async fn visit<T: DeserializeOwned>(
         &mut self,
         table: Table,
         mut range: KeyRange,

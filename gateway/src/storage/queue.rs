@@ -67,10 +67,10 @@ impl QueueStorage for QueueStore {
             let messages = page.into_iter().map(|(seq, row)| {
                 // `StoreClock::instant` would limit the age to the time since the start.
                 let age = Duration::from_millis(now_millis.saturating_sub(row.received_at));
-                let (size, headers) = (row.size(), row.headers.into_iter());
+                let headers = row.headers.iter();
                 SpooledMessage {
                     seq,
-                    size,
+                    size: row.size(),
                     topic: row.topic.into(),
                     received_at: now.checked_sub(age).unwrap_or(now),
                     expires_at: row.expires_at.map(|at| self.spool.clock().instant(at)),

@@ -40,9 +40,6 @@ pub(crate) struct StorageSettings {
     /// The route that carries dead letters to another destination, if any. Dead letters that it
     /// does not accept are stored in this route's queue.
     pub(crate) forward: Option<RouteEnds>,
-    /// Whether the destination is weida. Needed to interpret the topics in rows from earlier
-    /// versions.
-    pub(crate) to_weida: bool,
 }
 
 impl RouteStorage {
@@ -132,7 +129,7 @@ impl RouteStorage {
     }
 
     pub(crate) fn envelope(&self, row: MessageRow<'_>) -> Option<Envelope> {
-        row.envelope(&self.store.clock, self.settings.load().to_weida)
+        row.envelope(&self.store.clock)
     }
 
     fn spool(&self) -> Result<&Spool, StoreUnavailable> {

@@ -11,7 +11,7 @@ use weida_bridge::{Envelope, StoreError};
 use super::keys::Table;
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
-use super::row::{MessageRow, decode_row};
+use super::row::{MessageRow, decode_row, encode_row};
 
 /// Rows per scan. A row can be as large as a message.
 const SCAN_ROWS: usize = 32;
@@ -56,7 +56,7 @@ impl Spool {
         let mut batch = Batch::new();
         for (seq, envelope) in rows {
             let key = self.key(seq);
-            let value = MessageRow::new(&envelope, &self.store).encode(&key);
+            let value = encode_row(&key, &MessageRow::new(&envelope, &self.store));
             batch = batch.put(key, value);
         }
         self.store.write(batch).await.map_err(|_| StoreUnavailable)
@@ -194,7 +194,7 @@ impl RouteStorage {
         }
         for (number, (_, row)) in (first..).zip(rows) {
             let key = Table::Spool.key(self.store.hash, number);
-            batch = batch.put(key.clone(), row.encode(&key));
+            batch = batch.put(key.clone(), encode_row(&key, &row));
         }
         self.store.write_or_move(batch, true).await
     }

@@ -166,13 +166,7 @@ impl Route {
         envelope: &Envelope,
         reserved: &ReservedNames,
     ) -> Result<String, NameRejected> {
-        let identity;
-        let template = if envelope.topic.is_mapped() {
-            identity = Template::identity(self.topic.syntax());
-            &identity
-        } else {
-            &self.topic
-        };
+        let template = &self.topic;
         let lacks_value = |text| envelope.name_values.get(text).is_none();
         let values = match &self.name_evaluator {
             Some(evaluator) if template.expressions().any(lacks_value) => {
@@ -286,7 +280,7 @@ impl Route {
     ) -> Result<T, NameError> {
         let topic = &envelope.topic;
         let (mut syntax, mut name) = (topic.syntax(), Cow::Borrowed(topic.as_str()));
-        if self.topic_mapping == TopicMapping::NatsServer && !topic.is_mapped() {
+        if self.topic_mapping == TopicMapping::NatsServer {
             name = Cow::Owned(nats_server_name(topic, self.source_syntax)?);
             syntax = &WEIDA;
         }
@@ -325,10 +319,6 @@ impl Route {
 fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameError> {
     let from_mqtt = source.separator() == '/';
     let name = topic.to_syntax(&WEIDA.unbounded())?;
-    if from_mqtt && topic.syntax() != source {
-        // Earlier builds stored topics after mapping them.
-        return Ok(name);
-    }
     let mut out = String::with_capacity(name.len() + 8);
     for (index, segment) in WEIDA.split(&name).enumerate() {
         if index > 0 {
@@ -650,7 +640,6 @@ mod tests {
         let route = route(&MQTT, "plant/+/#", "site.{1}.{rest}", &WEIDA);
         assert_eq!(name(&route, Topic::new(&MQTT, "plant/7/t")), "site.7.t");
         assert_eq!(name(&route, Topic::new(&WEIDA, "plant.7.t")), "site.7.t");
-        assert_eq!(name(&route, Topic::mapped("site.7.t")), "site.7.t");
     }
 
     #[test]

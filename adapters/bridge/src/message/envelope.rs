@@ -26,13 +26,6 @@ use crate::message::outcome::DropCause;
 use crate::message::route_id::RouteId;
 use crate::message::topic::Topic;
 
-/// The prefix of the entries of [`Envelope::expression_state`]. Senders cannot set such a header.
-const EXPRESSION_STATE: &str = "weida-expression:";
-/// The entry for [`Envelope::arrival`]. No expression starts with `@`.
-const ARRIVAL: &str = "weida-expression:@arrival";
-/// The entry for [`Envelope::is_part`].
-const PART: &str = "weida-expression:@part";
-
 /// A message and its metadata. Cloning does not copy the payload.
 #[derive(Debug, Clone)]
 pub struct Envelope {
@@ -138,50 +131,6 @@ impl Envelope {
     pub fn peer_text(&self) -> Option<Cow<'_, str>> {
         let authenticated = self.peer.map(|peer| Cow::Owned(peer.to_string()));
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
-    }
-
-    /// Returns whether the route has changed or split the message, `arrival` and `name_values`, as
-    /// entries that a store appends to the headers. The store must write [`Original::parts`] by
-    /// itself.
-    pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
-        let is_changed = self.original != Original::Unchanged;
-        let mark = is_changed.then_some((EXPRESSION_STATE.into(), "".into()));
-        let arrival = self
-            .arrival
-            .map(|nanos| (ARRIVAL.into(), nanos.to_string().into()));
-        let values = self.name_values.iter();
-        let values =
-            values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value.into()));
-        let part = self.is_part.then_some((PART.into(), "".into()));
-        mark.into_iter().chain(part).chain(arrival).chain(values)
-    }
-
-    /// Returns whether a stored header is an entry of [`expression_state`](Self::expression_state).
-    #[must_use]
-    pub fn is_expression_state(name: &str) -> bool {
-        name.starts_with(EXPRESSION_STATE)
-    }
-
-    /// Restores the entries of [`expression_state`](Self::expression_state) among stored headers,
-    /// and the parts of the original if the store has them.
-    pub fn restore_expression_state<'a>(
-        &mut self,
-        stored: impl IntoIterator<Item = (&'a str, &'a str)>,
-        original: Option<Arc<OriginalParts>>,
-    ) {
-        for (name, value) in stored {
-            match name.strip_prefix(EXPRESSION_STATE) {
-                Some("") => self.original = Original::Unavailable,
-                Some(_) if name == PART => self.is_part = true,
-                Some(_) if name == ARRIVAL => self.arrival = value.parse().ok(),
-                // The values were within the limit when they were stored.
-                Some(text) => self.name_values.push(text, value).unwrap_or_default(),
-                None => {}
-            }
-        }
-        if let Some(parts) = original {
-            self.original = Original::Saved(parts);
-        }
     }
 
     /// Returns whether the message has expired at `now`.

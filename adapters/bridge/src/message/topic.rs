@@ -1,8 +1,10 @@
 //! A topic in the syntax of its source protocol.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
+use crate::message::names::syntax::STORED;
 use crate::message::names::{NameError, TopicSyntax, WEIDA};
 
 /// A topic, subject or routing key, exactly as its source named it. Cloning is cheap.
@@ -12,7 +14,6 @@ use crate::message::names::{NameError, TopicSyntax, WEIDA};
 pub struct Topic {
     name: Arc<str>,
     syntax: &'static TopicSyntax,
-    is_mapped: bool,
 }
 
 impl Topic {
@@ -22,17 +23,6 @@ impl Topic {
         Self {
             name: name.into(),
             syntax,
-            is_mapped: false,
-        }
-    }
-
-    /// Creates a weida topic that the route's template has already been applied to. Earlier builds
-    /// stored messages for weida destinations in this form.
-    #[must_use]
-    pub fn mapped(name: impl Into<Arc<str>>) -> Self {
-        Self {
-            is_mapped: true,
-            ..Self::new(&WEIDA, name)
         }
     }
 
@@ -48,18 +38,32 @@ impl Topic {
         self.syntax
     }
 
-    /// Returns whether the topic was created by [`mapped`](Self::mapped).
-    #[must_use]
-    pub const fn is_mapped(&self) -> bool {
-        self.is_mapped
-    }
-
     /// Translates the name to another syntax.
     ///
     /// # Errors
     /// See [`TopicSyntax::name_to`].
     pub fn to_syntax(&self, target: &TopicSyntax) -> Result<String, NameError> {
         self.syntax.unbounded().name_to(target, &self.name)
+    }
+
+    /// Returns the first letter of a syntax in [`STORED`], and the name in that syntax. A topic of
+    /// any other syntax is translated to weida's.
+    #[must_use]
+    pub fn to_stored(&self) -> (u8, Cow<'_, str>) {
+        let name = Cow::Borrowed(self.as_str());
+        if let Some((label, _)) = STORED.iter().find(|(_, syntax)| *syntax == self.syntax) {
+            return (label.as_bytes()[0], name);
+        }
+        let translated = self.to_syntax(&WEIDA.unbounded());
+        (b'w', translated.map_or(name, Cow::Owned))
+    }
+
+    /// Reverses [`to_stored`](Self::to_stored). Returns `None` if the letter is unknown.
+    #[must_use]
+    pub fn from_stored(letter: u8, name: &str) -> Option<Self> {
+        let mut syntaxes = STORED.iter();
+        let (_, syntax) = syntaxes.find(|(label, _)| label.as_bytes()[0] == letter)?;
+        Some(Self::new(syntax, name))
     }
 }
 
@@ -74,7 +78,6 @@ impl PartialEq for Topic {
     fn eq(&self, other: &Self) -> bool {
         (Arc::ptr_eq(&self.name, &other.name) || self.name == other.name)
             && (std::ptr::eq(self.syntax, other.syntax) || self.syntax == other.syntax)
-            && self.is_mapped == other.is_mapped
     }
 }
 
@@ -83,5 +86,23 @@ impl Eq for Topic {}
 impl fmt::Debug for Topic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.name.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topic_of_another_syntax_is_stored_as_a_weida_topic() {
+        const PIPES: TopicSyntax = TopicSyntax::new('|');
+        let topic = Topic::new(&PIPES, "a|b.c");
+        assert_eq!(topic.to_stored(), (b'w', "a.b%2Ec".into()));
+    }
+
+    #[test]
+    fn first_letters_identify_the_syntaxes() {
+        let letters = STORED.map(|(label, _)| label.as_bytes()[0]);
+        assert_eq!(&letters, b"wmnaz");
     }
 }

@@ -142,7 +142,7 @@ impl<'a> Message<'a> {
             }
             .unwrap_or(now)
         };
-        let envelope = self.row.envelope_with_instants(instant, true);
+        let envelope = self.row.envelope_with_instants(instant);
         let mut envelope = envelope.ok_or(io::ErrorKind::InvalidData)?;
         envelope.redeliverable = self.redeliverable;
         if let Some((session, client)) = envelope.session.as_mut().zip(self.client) {

@@ -208,7 +208,7 @@ async fn sink_that_dead_letters_later_stores_the_original() {
     assert_eq!(route.replay_all().await, ["t 2"]);
 }
 
-/// Earlier versions stored the result of the transform, with the same mark.
+/// A queue's dead letters have no original.
 #[tokio::test(start_paused = true)]
 async fn dead_letter_without_its_original_is_not_transformed_again() {
     let mut route = TestRoute::restart(&FaultyStore::new(), "transform = 'json + 1'").await;

@@ -9,6 +9,7 @@
 //! A terminus that is recreated under an old name gets a new ID, so it never sees the old one's
 //! messages.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -17,17 +18,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weida_bridge::message::envelope::SessionRow;
-use weida_bridge::message::names::syntax::STORED;
 use weida_bridge::store::{KeyRange, key_hash, record};
 use weida_bridge::{
-    Envelope, GatewayId, HeaderType, Headers, MessageId, OriginalParts, Principal, StoreError,
-    Topic, Trace, Via, WEIDA,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
 };
 
 use crate::amqp10::codec::Role;
 
 /// The format version of all values. Adding a field does not require a new version.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 const TERMINUS: u8 = b'T';
 const MESSAGE: u8 = b'U';
@@ -124,7 +123,7 @@ pub(super) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     record::encode(key, VERSION, row)
 }
 
-/// Verifies and deserializes a row that [`seal`] wrote.
+/// Verifies and deserializes a row that [`encode_row`] wrote.
 pub(super) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     record::decode(key, VERSION, value)
 }
@@ -161,9 +160,11 @@ pub(crate) struct MessageRow {
     pub(super) listener: Box<str>,
     #[serde(rename = "a")]
     pub(super) address: Box<str>,
-    /// The topic in weida syntax.
     #[serde(rename = "t")]
     topic: String,
+    /// See [`Topic::to_stored`].
+    #[serde(rename = "y")]
+    syntax: u8,
     /// The subject to send the message with.
     #[serde(rename = "s")]
     pub(super) subject: String,
@@ -176,11 +177,8 @@ pub(crate) struct MessageRow {
     /// The expiry time, in milliseconds since the Unix epoch.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     expires_at: Option<u64>,
-    #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
-    meta: Vec<(Box<str>, Box<str>)>,
-    /// The type code of each header. Earlier versions stored types as separate headers.
-    #[serde(rename = "y", default, skip_serializing_if = "Vec::is_empty")]
-    meta_types: Vec<u8>,
+    #[serde(rename = "m")]
+    headers: Headers,
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
     via: Vec<[u8; 8]>,
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
@@ -192,12 +190,14 @@ pub(crate) struct MessageRow {
     pub(super) failed: u32,
     #[serde(rename = "r")]
     pub(super) returns: u32,
-    /// The parts that the route has replaced, for a dead letter.
-    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
-    original: Option<Arc<OriginalParts>>,
-    /// The name of the source's syntax and the topic in it, for a dead letter.
-    #[serde(rename = "z", default, skip_serializing_if = "Option::is_none")]
-    source_topic: Option<(Box<str>, String)>,
+    #[serde(rename = "o")]
+    original: Original,
+    #[serde(rename = "e")]
+    name_values: Headers,
+    #[serde(rename = "b")]
+    is_part: bool,
+    #[serde(rename = "d")]
+    arrival: Option<NonZeroU64>,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     session: Option<SessionRow<'static>>,
 }
@@ -212,19 +212,14 @@ impl MessageRow {
         attempts: (u32, u32),
     ) -> Self {
         let trace = envelope.trace.as_ref();
-        let headers = envelope.headers.iter();
-        let state = envelope.expression_state();
-        let types = envelope.headers.iter_typed();
-        let topic = envelope.topic.to_syntax(&WEIDA.unbounded());
-        let mut syntaxes = STORED.iter().filter(|(_, syntax)| *syntax != &WEIDA);
-        let syntax = syntaxes.find(|(_, syntax)| *syntax == envelope.topic.syntax());
+        let (syntax, topic) = envelope.topic.to_stored();
         let session = envelope.session.as_deref();
         Self {
-            source_topic: syntax.map(|(name, _)| ((*name).into(), envelope.topic.as_str().into())),
             session: session.map(|session| SessionRow::new(session).into_owned()),
             listener: location.0.into(),
             address: location.1.into(),
-            topic: topic.unwrap_or_else(|_| envelope.topic.as_str().to_owned()),
+            topic: topic.into_owned(),
+            syntax,
             subject: subject.to_owned(),
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
@@ -233,40 +228,23 @@ impl MessageRow {
                 let remaining = at.saturating_duration_since(Instant::now());
                 now_millis().saturating_add(millis(remaining))
             }),
-            meta: headers
-                .map(|(name, value)| (name.into(), value.into()))
-                .chain(state.map(|(name, value)| (name.into(), value.into())))
-                .collect(),
-            meta_types: types.map(|(.., value_type)| value_type.code()).collect(),
+            headers: envelope.headers.clone(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             peer: envelope.peer_text().map(|text| text.as_ref().into()),
             id: envelope.id.into_parts(),
             failed: attempts.0,
             returns: attempts.1,
-            original: envelope.original.parts().cloned(),
+            original: envelope.original.clone(),
+            name_values: envelope.name_values.clone(),
+            is_part: envelope.is_part,
+            arrival: envelope.arrival,
         }
     }
 
     /// Restores the envelope. Returns `None` if a field is invalid.
     pub(super) fn into_envelope(self) -> Option<Envelope> {
         let now = Instant::now();
-        let mut headers = Headers::new();
-        let mut types = self.meta_types.into_iter().map(HeaderType::from_code);
-        let stored = || self.meta.iter().map(|(name, value)| (&**name, &**value));
-        for (name, value) in stored().filter(|(name, _)| !Envelope::is_expression_state(name)) {
-            headers
-                .push_typed(name, value, types.next().unwrap_or_default())
-                .ok()?;
-        }
-        let topic = match self.source_topic {
-            Some((name, topic)) => {
-                let (_, syntax) = STORED.iter().find(|(known, _)| **known == *name)?;
-                Topic::new(syntax, topic)
-            }
-            None => Topic::new(&WEIDA, self.topic),
-        };
-        let mut envelope = Envelope::new(topic, self.payload, now);
-        envelope.restore_expression_state(stored(), self.original);
+        let topic = Topic::from_stored(self.syntax, &self.topic)?;
         let trace = self.trace;
         Some(Envelope {
             content_type: self.content_type,
@@ -276,13 +254,17 @@ impl MessageRow {
                 // Treat an unrepresentable instant as the far future.
                 now.checked_add(remaining).unwrap_or(now + FAR_FUTURE)
             }),
-            headers,
+            headers: self.headers,
+            original: self.original,
+            name_values: self.name_values,
+            is_part: self.is_part,
+            arrival: self.arrival,
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
             session: self.session.map(|session| Arc::new(session.into_session())),
             stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
             redeliverable: true,
-            ..envelope
+            ..Envelope::new(topic, self.payload, now)
         })
     }
 }
@@ -302,6 +284,9 @@ fn millis(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::message::names::syntax::STORED;
+    use weida_bridge::{HeaderType, WEIDA};
+
     use super::*;
 
     #[test]

@@ -9,7 +9,7 @@ use super::Envelope;
 use crate::message::headers::Headers;
 
 /// The form of a message before its route changed it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Original {
     /// The message is as it arrived.
     #[default]
@@ -17,7 +17,7 @@ pub enum Original {
     /// The route has replaced these parts.
     Saved(Arc<OriginalParts>),
     /// The message has its final form, and no route changes it again. This applies to at-most-once
-    /// messages, to the messages of a queue, and to those that an earlier version transformed.
+    /// messages and to the messages of a queue.
     Unavailable,
 }
 
@@ -33,7 +33,7 @@ pub struct OriginalParts {
 }
 
 impl Original {
-    /// Returns the parts that a store must write besides the message.
+    /// Returns the parts that the route has replaced, if they were saved.
     #[must_use]
     pub const fn parts(&self) -> Option<&Arc<OriginalParts>> {
         match self {

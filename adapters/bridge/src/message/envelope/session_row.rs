@@ -16,7 +16,7 @@ pub struct SessionRow<'a> {
     #[serde(rename = "l")]
     listener: Cow<'a, str>,
     /// Empty for an anonymous client.
-    #[serde(rename = "p", default)]
+    #[serde(rename = "p")]
     principal: Option<Cow<'a, str>>,
 }
 
