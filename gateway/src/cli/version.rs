@@ -30,7 +30,7 @@ fn build_info() -> serde_json::Value {
         "target": format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
         "features": [],
         "protocols": crate::registry::protocol_versions(),
-        "store_format": crate::storage::ROW_VERSION,
+        "store_format": weida_store::FORMAT_VERSION,
     })
 }
 

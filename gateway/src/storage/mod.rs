@@ -25,7 +25,7 @@ pub(crate) use self::dead_letter::DeadLetterUsage;
 pub(crate) use self::queue::QueueStore;
 pub(crate) use self::renames::{RouteDigest, route_name};
 pub(crate) use self::route_storage::{RouteStorage, StorageSettings};
-pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
+pub(crate) use self::row::MessageRow;
 pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::startup::{Storage, load, open};
 

@@ -1,7 +1,8 @@
 //! The encoding of stored messages and dead letters.
 //!
 //! A row is a [`record`] whose value is in the postcard format, which has no field names. Any
-//! change of the fields therefore needs a new [`VERSION`].
+//! change of the fields therefore needs a new [`VERSION`] and a new
+//! [`FORMAT_VERSION`](weida_store::FORMAT_VERSION).
 
 use std::borrow::Cow;
 use std::num::NonZeroU64;
@@ -18,7 +19,7 @@ use weida_bridge::{Envelope, GatewayId, Headers, MessageId, Original, StoreError
 use super::route_store::ScopedStore;
 
 /// The format version of the rows.
-pub(crate) const VERSION: u8 = 3;
+const VERSION: u8 = 3;
 
 pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     const INFALLIBLE: &str = "a derived value is written into memory";

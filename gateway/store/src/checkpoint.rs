@@ -5,15 +5,13 @@
 
 use crate::index::{Index, Run, Segment};
 use crate::record::SegmentName;
-use crate::{Error, FileSystem};
+use crate::{Error, FORMAT_VERSION, FileSystem};
 
 /// The two copies of the checkpoint. They are overwritten in place and one after the other, so one
 /// is always intact, and a full disk does not prevent a checkpoint.
 pub(crate) const COPIES: [&str; 2] = ["index-a", "index-b"];
 pub(crate) const HEAD: &str = "head";
 
-/// The version of all file formats.
-const VERSION: u64 = 1;
 const FRAME_HEADER_BYTES: usize = 12;
 /// The fixed size of the `head` file, which can therefore be overwritten on a full disk.
 const HEAD_BYTES: usize = 32;
@@ -64,7 +62,10 @@ impl State {
             segments.clone().count() as u64,
             self.index.runs.len() as u64,
         ];
-        put(&mut out, [VERSION, self.generation, self.next_sequence]);
+        put(
+            &mut out,
+            [FORMAT_VERSION, self.generation, self.next_sequence],
+        );
         put(&mut out, [self.open_segment, self.lost, self.recently_lost]);
         put(&mut out, counts);
         for (_, segment) in segments {
@@ -131,7 +132,7 @@ impl State {
         let mut generations = [None; 2];
         for (file, generation) in files.iter().zip(&mut generations) {
             match unseal(file).and_then(|mut body| take(&mut body)) {
-                Some([VERSION, number]) => *generation = Some(number),
+                Some([FORMAT_VERSION, number]) => *generation = Some(number),
                 Some([version, _]) => return Err(Error::Version(version)),
                 None => {}
             }

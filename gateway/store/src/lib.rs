@@ -44,6 +44,10 @@ pub use import::{Import, is_store_file};
 pub use reader::{Reader, Row, Summary, Usage};
 pub use writer::{Write, Writer};
 
+/// The format version of the files, and of the keys and rows that the gateway keeps in them. Raise
+/// it with every incompatible change. A store of another version fails with [`Error::Version`].
+pub const FORMAT_VERSION: u64 = 3;
+
 /// The maximum length of a key.
 pub const MAX_KEY_BYTES: usize = 2047;
 
@@ -156,8 +160,10 @@ pub enum Error {
     /// The folder has no store.
     #[error("the folder contains no store")]
     Missing,
-    /// A later release wrote the store.
-    #[error("the store has format version {0}, which needs a later release")]
+    /// The store has another [`FORMAT_VERSION`]. No file was changed.
+    #[error(
+        "the store has format version {0}, but this release reads only version {FORMAT_VERSION}"
+    )]
     Version(u64),
     /// A key is longer than [`MAX_KEY_BYTES`], or a value is longer than 4 GiB.
     #[error("a key or value is too long")]

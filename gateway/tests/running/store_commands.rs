@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 use serde_json::Value;
+use weida_store::FORMAT_VERSION;
 
 use crate::brokers::with_route_keys;
 use crate::harness::{Gateway, wait_until};
@@ -111,6 +112,41 @@ fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
     assert_eq!(status(&gateway)["records"], 0);
     assert!(gateway.path("data/store/replaced-1/index-a").exists());
     gateway.stdout_of("store restore copy");
+    gateway.start();
+    assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
+}
+
+/// Rewrites the version in both checkpoints. It follows the length and the checksum of their body.
+fn set_format_version(gateway: &Gateway, version: u64) {
+    for path in ["data/store/index-a", "data/store/index-b"] {
+        let mut bytes = std::fs::read(gateway.path(path)).unwrap();
+        let length = u64::from_le_bytes(*bytes.first_chunk().unwrap());
+        let body = &mut bytes[12..][..usize::try_from(length).unwrap()];
+        body[0] = u8::try_from(version).unwrap();
+        let checksum = crc32c::crc32c(body);
+        bytes[8..12].copy_from_slice(&checksum.to_le_bytes());
+        std::fs::write(gateway.path(path), bytes).unwrap();
+    }
+}
+
+#[test]
+fn store_of_another_format_version_is_refused_untouched() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stop();
+    for version in [FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
+        set_format_version(&gateway, version);
+        let before = store_files(&gateway);
+        for command in ["run", "store status", "store repair --start-empty"] {
+            let error = failure_of(&gateway, command);
+            assert!(
+                error.contains(&format!("has format version {version},")),
+                "{error}"
+            );
+            assert!(error.contains("Run the release that wrote"), "{error}");
+        }
+        assert!(store_files(&gateway) == before);
+    }
+    set_format_version(&gateway, FORMAT_VERSION);
     gateway.start();
     assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
 }

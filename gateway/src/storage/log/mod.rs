@@ -116,6 +116,11 @@ pub(crate) enum FolderError {
          the data with `weida-gateway store repair --start-empty`"
     )]
     Unreadable(Box<dyn std::error::Error + Send + Sync>),
+    #[error(
+        "{0}; nothing was changed. Run the release that wrote the store until its messages are \
+         delivered, then move the folder away or set another `store.path`"
+    )]
+    Version(weida_store::Error),
     #[error("{} is not empty; choose a new folder", .0.display())]
     NotEmpty(PathBuf),
     #[error("{} is the store itself, not a backup", .0.display())]
@@ -124,9 +129,10 @@ pub(crate) enum FolderError {
 
 impl From<weida_store::Error> for FolderError {
     fn from(error: weida_store::Error) -> Self {
-        use weida_store::Error::{Incomplete, Unreadable};
+        use weida_store::Error::{Incomplete, Unreadable, Version};
         match error {
             Unreadable | Incomplete => Self::Unreadable(error.into()),
+            Version(_) => Self::Version(error),
             error => Self::Log(error),
         }
     }
@@ -135,7 +141,7 @@ impl From<weida_store::Error> for FolderError {
 /// Opens the configured store. Damage is logged and counted, and costs only the damaged records.
 ///
 /// # Errors
-/// Fails if the path cannot be used, or if the store is unreadable or from a later release.
+/// Fails if the path cannot be used, or if the store is unreadable or has another format version.
 pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store>, OpenError> {
     let config = writer::WriterConfig::new(settings, metrics);
     let open_log = || -> Result<_, FolderError> {
