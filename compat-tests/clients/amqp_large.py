@@ -1,4 +1,4 @@
-"""A Qpid Proton client that streams large messages without buffering them.
+"""A Qpid Proton client that sends and receives large messages frame by frame.
 
 Usage: amqp_large.py send|receive PORT ADDRESS STEP...
 
@@ -7,12 +7,10 @@ holds its index in eight bytes, followed by zeros.
 
     send      MIB            sends MIB mebibytes and prints the outcome
               abort:MIB      sends half, prints `half`, waits for a line on stdin, and aborts
-              go:MIB         like `abort`, but sends the rest
               beside:MIB     sends a complete 4 MiB message on another link after the first half
               crowded:MIB    sends while 31 other sessions are idle
-    receive   accept         accepts the message and prints its size, or `aborted`
+    receive   accept         accepts the message and prints its size
               release        like `accept`, but releases the message
-              leave          exits after 2 MiB without closing the connection
 """
 
 import socket
@@ -62,13 +60,12 @@ def send(tag, step):
             body = b"".join(map(block, range(64)))
             extra = other.send(Message(subject="large", inferred=True, body=body))
             run_until(lambda: not extra.pending)
-        if mode in ("abort", "go") and number == blocks // 2:
+        if mode == "abort" and number == blocks // 2:
             print("half", flush=True)
             sys.stdin.readline()
-            if mode == "abort":
-                delivery.abort()
-                run_until(lambda: True)
-                return "aborted"
+            delivery.abort()
+            run_until(lambda: True)
+            return "aborted"
         link.stream(block(number))
         run_until(lambda: not delivery.pending)
     assert not delivery.remote_state, "received an outcome before the last frame"
@@ -83,9 +80,7 @@ def receive(_tag, step):
     run_until(lambda: link.current)
     delivery, received, size, number = link.current, b"", None, 0
     while delivery.partial or delivery.pending:
-        run_until(lambda: delivery.pending or delivery.aborted or not delivery.partial)
-        if delivery.aborted:
-            break
+        run_until(lambda: delivery.pending or not delivery.partial)
         received += link.recv(BLOCK) or b""
         if size is None and DATA in received[:-4]:
             head, received = received.split(DATA, 1)
@@ -96,11 +91,6 @@ def receive(_tag, step):
         while size and len(received) >= BLOCK:
             assert received[:BLOCK] == block(number), number
             received, number = received[BLOCK:], number + 1
-        if step == "leave" and number >= 32:
-            sys.exit(0)
-    if delivery.aborted:
-        delivery.settle()
-        return "aborted"
     assert (number * BLOCK, received) == (size, b"")
     delivery.update(Delivery.ACCEPTED if step == "accept" else Delivery.RELEASED)
     delivery.settle()

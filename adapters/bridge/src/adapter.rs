@@ -41,7 +41,7 @@ use std::future::{Future, ready};
 
 pub use self::caps::{
     DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, Rejections, SinkCaps,
-    SourceCaps, Streaming, Subscriptions, Support,
+    SourceCaps, Subscriptions, Support,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,

@@ -61,7 +61,6 @@ use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use crate::message::body::{StreamedBytes, Streaming};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::resync::Resync;
@@ -143,7 +142,6 @@ struct Inner {
     id: RouteId,
     shared: Mutex<Shared>,
     store: Option<Arc<dyn RouteStore>>,
-    streamed: Arc<StreamedBytes>,
     resync: Resync,
     epochs: AtomicU64,
     /// Changes with `Shared::filter`, so that sources can cache the filter.
@@ -251,7 +249,6 @@ impl Engine {
             }),
             id,
             store,
-            streamed: Arc::default(),
             resync: Resync::default(),
             epochs: AtomicU64::new(0),
             filter_version: AtomicU64::new(0),
@@ -268,13 +265,9 @@ impl Engine {
     /// activated.
     #[must_use]
     pub fn prepare(&self, settings: RouteSettings) -> RouteEnds {
-        let streamed = Arc::clone(&self.0.streamed);
-        let streaming = settings.streaming;
         RouteEnds(Arc::new(Epoch {
             engine: self.clone(),
             number: self.0.epochs.fetch_add(1, Atomic::Relaxed) + 1,
-            streaming: streaming
-                .map(|(above, max_streams)| Streaming::new(above, max_streams, streamed)),
             settings,
             sink_taken: AtomicBool::new(false),
             state_reported: AtomicBool::new(false),
@@ -461,10 +454,7 @@ impl Engine {
     /// Returns the route's counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        let mut counters = self.lock().core.counters();
-        counters.received_bytes += self.0.streamed.received.load(Atomic::Relaxed);
-        counters.delivered_bytes += self.0.streamed.delivered.load(Atomic::Relaxed);
-        counters
+        self.lock().core.counters()
     }
 
     /// Returns the times from receiving a message to acknowledging it.
@@ -587,7 +577,6 @@ struct Epoch {
     engine: Engine,
     number: u64,
     settings: RouteSettings,
-    streaming: Option<Streaming>,
     sink_taken: AtomicBool,
     state_reported: AtomicBool,
     /// The connection states that the adapters reported. They apply only while this configuration
@@ -733,12 +722,6 @@ impl RouteEnds {
     #[must_use]
     pub fn has_reported_state(&self) -> bool {
         self.0.state_reported.load(Atomic::Relaxed)
-    }
-
-    /// Returns the limits for streamed bodies, if the route accepts them.
-    #[must_use]
-    pub fn streaming(&self) -> Option<&Streaming> {
-        self.0.streaming.as_ref()
     }
 
     pub(crate) fn epoch(&self) -> u64 {

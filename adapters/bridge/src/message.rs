@@ -1,9 +1,8 @@
 //! A message on its way through a route, and the result of delivering it.
 //!
-//! An [`envelope`] holds a [`topic`], [`headers`] and a [`body`]. A sink reports an [`outcome`] for
+//! An [`envelope`] holds a [`topic`], [`headers`] and a payload. A sink reports an [`outcome`] for
 //! it. [`names`] maps topics between protocols.
 
-pub mod body;
 pub mod envelope;
 pub mod headers;
 pub mod id;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Streaming,
-    Support, Task, WatchedCounter,
+    GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Support,
+    Task, WatchedCounter,
 };
 use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::Unroutable;
@@ -138,7 +138,6 @@ impl Adapter for WeidaAdapter {
                 is_queue: true,
                 can_retain_undeliverable: false,
                 rejections: Rejections::Lost,
-                streaming: Streaming::Supported,
                 ..caps
             },
             SourcePattern::Reply => caps,
@@ -172,7 +171,6 @@ impl Adapter for WeidaAdapter {
                 confirms: Level::Accepted,
                 max_ack: (Level::Processed, "`processed` is the highest level"),
                 peer_reports: true,
-                streaming: Streaming::Supported,
                 ..SinkCaps::new(&WEIDA)
             },
             SinkPattern::Queue | SinkPattern::Subscriptions => SinkCaps {

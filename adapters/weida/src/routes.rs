@@ -9,7 +9,6 @@ mod resync;
 mod route;
 mod sink;
 mod source;
-mod streamed;
 mod topic;
 
 use std::collections::{HashMap, HashSet};

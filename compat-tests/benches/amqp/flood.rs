@@ -35,15 +35,15 @@ pub(crate) enum Library {
 
 /// Starts a gateway that forwards messages from its AMQP address `bench` to `url`. Returns it and
 /// the listener's address.
-pub(crate) async fn start_gateway(url: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
+async fn start_gateway(url: &str) -> (Gateway, SocketAddr) {
     let destination = format!(
         "to = {{ weida = \"{url}\", pattern = \"push\" }}\n\
          ack_on = \"receipt\"\nmax_in_flight = {WINDOW}"
     );
-    start_with_route(&destination, max_message_bytes).await
+    start_with_route(&destination).await
 }
 
-async fn start_with_route(destination: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
+async fn start_with_route(destination: &str) -> (Gateway, SocketAddr) {
     let address = free_address();
     let config = format!(
         r#"
@@ -52,7 +52,7 @@ name = "amqp"
 protocol = "amqp10"
 bind = "{address}"
 auth = ["anonymous"]
-max_message_bytes = "{max_message_bytes}"
+max_message_bytes = "1MiB"
 
 [[acl]]
 principals = ["anonymous"]
@@ -63,7 +63,7 @@ publish = ["bench"]
 name = "bench"
 from = {{ listener = "amqp", address = "bench", credit = {WINDOW} }}
 {destination}
-max_message_bytes = "{max_message_bytes}""#
+max_message_bytes = "1MiB""#
     );
     (Gateway::start(&config).await, address)
 }
@@ -73,7 +73,7 @@ pub(crate) async fn into_weida(library: Library, window: Duration) -> BenchResul
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let _receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
-    let (gateway, address) = start_gateway(&url, "1MiB").await;
+    let (gateway, address) = start_gateway(&url).await;
     let rate = flood(library, address.port(), "bench", window).await;
     drop(gateway);
     runtime.shutdown().await;
@@ -84,7 +84,7 @@ pub(crate) async fn into_weida(library: Library, window: Duration) -> BenchResul
 pub(crate) async fn into_discard(library: Library, window: Duration) -> BenchResult<f64> {
     let destination = r#"to = { weida = "/bench", pattern = "publish" }
 on_unroutable = "drop""#;
-    let (_gateway, address) = start_with_route(destination, "1MiB").await;
+    let (_gateway, address) = start_with_route(destination).await;
     flood(library, address.port(), "bench", window).await
 }
 

@@ -34,7 +34,6 @@ mod rabbit;
 mod broker;
 mod exchanges;
 mod flood;
-mod large;
 mod plan;
 mod queues;
 mod weida_queue;

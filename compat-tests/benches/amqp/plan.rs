@@ -5,7 +5,7 @@ use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 use super::broker::Broker;
 use super::flood::Library;
 use super::harness::{self, Contender, Options};
-use super::{exchanges, flood, large, queues, weida_queue};
+use super::{exchanges, flood, queues, weida_queue};
 use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
@@ -26,8 +26,6 @@ pub(crate) enum Workload {
     QueueToExchange,
     /// From a producer through the gateway's own queue to a consumer.
     WeidaQueue,
-    /// One large message from an AMQP 1.0 client.
-    Large,
 }
 
 const fn case(name: &'static str, reference: &'static str, ratio: f64, workload: Workload) -> Case {
@@ -88,19 +86,6 @@ pub(crate) const CASES: &[Case] = &[
         },
         workload: Workload::WeidaQueue,
     },
-    Case {
-        name: "peak memory, 1 GiB from AMQP 1.0 to weida",
-        unit: "MiB",
-        better: Better::Lower,
-        reference: "an 8 MiB message",
-        third: None,
-        aim: BenchTarget {
-            ratio: None,
-            of_third: None,
-            at_most: Some(64.0),
-        },
-        workload: Workload::Large,
-    },
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -146,8 +131,6 @@ pub(crate) async fn run(
         (Workload::QueueToExchange, Contender::Reference) => {
             queues::direct_forward(broker, length).await
         }
-        (Workload::Large, Contender::Ours) if !options.is_smoke => large::peak_memory(1024).await,
-        (Workload::Large, _) => large::peak_memory(8).await,
     }
     .map(Some)
 }

@@ -23,6 +23,7 @@ mod fidelity;
 mod harness;
 mod identity;
 mod killed;
+mod large_messages;
 mod lifecycle;
 mod listener_reloads;
 mod logging;
@@ -47,7 +48,6 @@ mod rumqttd;
 mod shutdown;
 mod sockets;
 mod spool;
-mod streaming;
 mod traces;
 #[path = "../shared/zmq_config.rs"]
 mod zmq_config;

@@ -127,7 +127,7 @@ impl Pipeline {
         })
     }
 
-    /// Returns whether an expression reads or replaces the payload, which then cannot be streamed.
+    /// Returns whether an expression reads or replaces the payload.
     #[must_use]
     pub fn needs_payload(&self) -> bool {
         let is_read = |variable| self.reads(variable);

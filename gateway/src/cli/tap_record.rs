@@ -59,13 +59,14 @@ fn content(sample: &Value) -> Vec<String> {
     let headers = headers.filter_map(|pair| Some([text(&pair[0])?, text(&pair[1])?].join(": ")));
     let start = text(&sample["payload"]);
     let start = start.or_else(|| text(&sample["payload_hex"]).map(|hex| format!("hex {hex}")));
-    let payload = match (sample["payload_bytes"].as_u64(), start.unwrap_or_default()) {
-        (None, _) => "(streamed payload)".to_owned(),
-        (Some(0), _) => "(empty payload)".to_owned(),
-        (Some(size), start) if sample["truncated"] == true => {
-            format!("{start} (truncated; the payload has {size} bytes)")
-        }
-        (Some(_), start) => start,
+    let start = start.unwrap_or_default();
+    let size = &sample["payload_bytes"];
+    let payload = if size == 0 {
+        "(empty payload)".to_owned()
+    } else if sample["truncated"] == true {
+        format!("{start} (truncated; the payload has {size} bytes)")
+    } else {
+        start
     };
     let lines = content_type.into_iter().chain(headers);
     lines.chain([payload]).collect()

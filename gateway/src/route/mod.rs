@@ -267,7 +267,6 @@ impl RouteHandle {
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
         settings.keep_history = storage.is_some_and(RouteStorage::has_history);
-        settings.streaming = settings.streaming.filter(|_| !settings.keep_history);
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
             (End::Source, config.source.initial_status),

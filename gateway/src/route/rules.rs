@@ -116,8 +116,7 @@ impl RouteRules {
         steps: Option<&mut Vec<Step>>,
     ) -> Option<Box<Parts>> {
         let pipeline = self.pipeline.as_deref()?;
-        let is_whole = envelope.original != Original::Unavailable && envelope.body.is_none();
-        if !is_whole
+        if envelope.original == Original::Unavailable
             || !pipeline.may_split(envelope)
             || !is_replay && self.taken_by(envelope).is_some()
         {
@@ -279,10 +278,6 @@ fn evaluate<'a>(
     envelope: &mut Envelope,
     steps: Option<&mut Vec<Step>>,
 ) -> Result<Changes<'a>, (Outcome, Reason)> {
-    if envelope.body.is_some() && pipeline.needs_payload() {
-        let reason = "the payload was being streamed when a reload added expressions that read it";
-        return Err((Outcome::Dropped(DropCause::BadPayload), reason.into()));
-    }
     if pipeline.reads("received_at") {
         // A replay then computes the same time, to the nanosecond.
         envelope.pin_arrival();

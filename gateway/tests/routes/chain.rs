@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::time::sleep;
-use weida_bridge::message::body::Length;
 use weida_bridge::{Envelope, Outcome, Refusal};
 
 use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, with_timeout};
@@ -323,39 +321,6 @@ overflow = "reject""#;
     pending.settle(Outcome::Receipt);
     assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
     assert_eq!(sent.await, vec![Outcome::Accepted; 3]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streamed_body_keeps_its_order_and_delays_no_other_ordering_key() {
-    let hub = start_hub().await;
-    let mut sink = hub.sink("r");
-    let site = TestGateway::start(&format!(
-        r#"{AMQP_LISTENER}
-[[route]]
-name = "r"
-from = {{ listener = "amqp", address = "up" }}
-to = {{ weida = "{}", pattern = "push" }}
-max_message_bytes = "2MiB"
-"#,
-        hub.url("/r")
-    ))
-    .await;
-    let source = site.route("r").ends().source();
-    let permit = source.streaming().unwrap().try_acquire().unwrap();
-    let (send_chunk, chunk) = oneshot::channel();
-    let chunks = futures_util::stream::once(async { Ok(chunk.await.unwrap()) });
-    let mut streamed = message("plant.7", "");
-    streamed.set_body(permit.body(Length::Exactly(4), chunks));
-    let (before, after) = (message("plant.7", "before"), message("plant.7", "after"));
-    let sent = site.offer("r", [before, streamed, after, message("plant.8", "other")]);
-    assert_eq!(sink.accept().await.payload, "before");
-    assert_eq!(sink.accept().await.payload, "other");
-    let _other = site.offer("r", [message("plant.8", "meanwhile")]);
-    assert_eq!(sink.accept().await.payload, "meanwhile");
-    send_chunk.send("body".into()).unwrap();
-    assert_eq!(sink.accept().await.payload, "body");
-    assert_eq!(sink.accept().await.payload, "after");
-    assert_eq!(sent.await, vec![Outcome::Accepted; 4]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

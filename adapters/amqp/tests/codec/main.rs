@@ -4,7 +4,6 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod bad_input;
-mod body_decoder;
 mod differential;
 mod generators;
 mod props;

@@ -3,15 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::stream;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use weida_amqp::amqp10::TerminusRegistry;
-use weida_amqp::amqp10::codec::{Condition, Flow, Performative};
+use weida_amqp::amqp10::codec::{Condition, Performative};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::message::body::Length;
-use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};
+use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern};
 
 use crate::client::{Client, payload};
 use crate::harness::{Harness, TIMEOUT, config, time};
@@ -86,60 +82,5 @@ async fn full_store_rejects_only_new_durable_links() {
     let refused = client.attach(durable_attach("l", None)).await.unwrap_err();
     assert_eq!(&*refused, "amqp:resource-limit-exceeded");
     client.receiver(1, "out", 1).await.unwrap();
-    harness.stop().await;
-}
-
-/// The client stays alive, but keeps its session window closed. The source gets an outcome, and the
-/// client never sees a truncated message as complete.
-#[tokio::test]
-async fn streamed_body_is_aborted_if_the_window_stays_closed() {
-    let route_table = MemoryRouteTable::new();
-    let settings = RouteSettings {
-        streaming: Some((0, 1)),
-        ..RouteSettings::default()
-    };
-    route_table.add_route("out", settings);
-    let mut source = route_table.source(&"out".into()).unwrap();
-    let mut config = config(&[("out", Pattern::Pull)]);
-    config.listener.options.amqp.idle_timeout = time(IDLE);
-    let harness = Harness::start(route_table, config).await;
-    let mut client = Client::connect(harness.addr).await;
-    let window = |incoming_window| {
-        Performative::Flow(Flow {
-            next_incoming_id: Some(0),
-            incoming_window,
-            handle: Some(0),
-            delivery_count: Some(0),
-            link_credit: Some(1),
-            ..Flow::default()
-        })
-    };
-    client.receiver(0, "out", 0).await.unwrap();
-    client.send_frame(window(3)).await;
-    let mut large = envelope("");
-    let streaming = source.streaming().unwrap().clone();
-    let chunks = stream::iter(vec![Ok(Bytes::from_static(&[0; 1000])); 100]);
-    let body = streaming
-        .try_acquire()
-        .unwrap()
-        .body(Length::Exactly(100_000), chunks);
-    large.set_body(body);
-    let start = Instant::now();
-    source.push(Some(0), large);
-    let mut acks = Vec::new();
-    while acks.is_empty() {
-        assert!(start.elapsed() < TIMEOUT);
-        if timeout(IDLE / 20, source.acks(&mut acks)).await.is_err() {
-            client.send_frame(window(3)).await;
-        }
-    }
-    assert_eq!(acks[0].outcome, Outcome::Indeterminate);
-    assert!(start.elapsed() >= IDLE);
-    client.send_frame(window(1000)).await;
-    let last = client.wait(
-        |frame| matches!(frame, Performative::Transfer(frame) if frame.aborted || !frame.more),
-    );
-    assert!(matches!(last.await, Some((Performative::Transfer(frame), _)) if frame.aborted));
-    assert_eq!(streaming.active_streams(), 0);
     harness.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Tests of link credit and dispositions, on sending and receiving links.
 
 use weida_amqp::amqp10::codec::{
-    Condition, DeliveryState, Disposition, ErrorBody, Performative, Role,
+    Condition, DeliveryState, Disposition, ErrorBody, Performative, Role, Transfer,
 };
 use weida_amqp::amqp10::state::Event;
 
@@ -211,4 +211,23 @@ async fn multi_frame_message_has_one_delivery_id() {
         .map(|frame| frame.2)
         .sum();
     assert_eq!(first, 1000);
+}
+
+#[tokio::test]
+async fn aborted_message_has_no_outcome_and_restores_credit() {
+    let mut client = Client::open();
+    client.sender(0, 1);
+    assert!(client.transfer(0, 0, true, b"abc").is_empty());
+    let abort = Transfer {
+        aborted: true,
+        ..Transfer::default()
+    };
+    let events = client.send(0, Performative::Transfer(abort)).unwrap();
+    assert!(events.is_empty());
+    assert!(dispositions(&client.received()).is_empty());
+
+    assert!(client.transfer(0, 1, true, b"x").is_empty());
+    let next = delivered(client.transfer(0, 1, false, b"y"));
+    assert_eq!(next.id, 1);
+    assert_eq!(next.message, "xy");
 }

@@ -7,5 +7,4 @@ mod credit;
 mod dial;
 mod harness;
 mod login;
-mod streaming;
 mod windows;

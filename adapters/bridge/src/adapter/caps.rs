@@ -117,18 +117,6 @@ pub enum DeadLetterOverflow {
     EvictLargestTopic,
 }
 
-/// Whether a source or sink can forward large payloads chunk by chunk. See
-/// `docs/decisions/0045-streamed-bodies.md`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Streaming {
-    /// Only complete messages are supported.
-    No,
-    /// Streaming is supported, but used only if the other end of the route enables it.
-    Supported,
-    /// Streaming is enabled for payloads larger than this many bytes.
-    Above(usize),
-}
-
 /// The capabilities and defaults of a route's source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceCaps {
@@ -207,8 +195,6 @@ pub struct SourceCaps {
     pub unbounded_peer_latency: bool,
     /// Whether the source uses [`stable_name`](crate::RouteTable::stable_name).
     pub needs_stable_name: bool,
-    /// Whether the source can stream large payloads.
-    pub streaming: Streaming,
     /// Whether every shard of a cluster can run this source, and receives a share of the messages.
     /// A [sharded](super::Adapter::SHARDED) listener always can.
     pub parallel: Support,
@@ -255,7 +241,6 @@ impl SourceCaps {
             initial_status: None,
             unbounded_peer_latency: false,
             needs_stable_name: false,
-            streaming: Streaming::No,
             parallel: Support::No("the source exists only once"),
             losses: Vec::new(),
         }
@@ -337,8 +322,6 @@ pub struct SinkCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
-    /// Whether the sink can stream large payloads.
-    pub streaming: Streaming,
     /// Whether every shard of a cluster can run this sink, all with the same gateway ID. A
     /// [sharded](super::Adapter::SHARDED) listener always can, except for requests.
     pub parallel: Support,
@@ -380,7 +363,6 @@ impl SinkCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
-            streaming: Streaming::No,
             parallel: Support::No("the destination exists only once"),
             losses: Vec::new(),
         }

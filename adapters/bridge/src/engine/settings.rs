@@ -69,8 +69,6 @@ pub struct RouteSettings {
     pub dedup: Option<DedupSettings>,
     /// Report by exception, for the messages that have a [`sample`](crate::Envelope::sample).
     pub report: Option<ReportSettings>,
-    /// Bodies larger than `.0` bytes are streamed, at most `.1` at once.
-    pub streaming: Option<(usize, usize)>,
     /// Whether every outcome is reported to the source without a retry, for tests of adapters.
     pub pass_through: bool,
     /// Whether the route runs on another shard, to which a `ForwardHandle`
@@ -106,7 +104,6 @@ impl Default for RouteSettings {
             breaker: None,
             dedup: None,
             report: None,
-            streaming: None,
             pass_through: false,
             forwards: false,
         }

@@ -15,7 +15,6 @@ use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
-use crate::message::body::Streaming;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::resync::ResyncRequests;
@@ -324,12 +323,6 @@ impl SourceHandle {
         if epoch >= shared.core.epoch() {
             shared.source_lag = Some((epoch, messages));
         }
-    }
-
-    /// Returns the limits for streamed bodies, if the route accepts them.
-    #[must_use]
-    pub fn streaming(&self) -> Option<&Streaming> {
-        self.ends.streaming()
     }
 
     /// Switches to the route's current filter. Call this before [`filter`](Self::filter).

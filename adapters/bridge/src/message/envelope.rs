@@ -18,7 +18,6 @@ use weida_core::PeerIdentity;
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
-use crate::message::body::Body;
 use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
@@ -31,9 +30,6 @@ use crate::message::topic::Topic;
 pub struct Envelope {
     /// The payload. It is never logged.
     pub payload: Bytes,
-    /// A payload that is still being received, in which case `payload` is empty. See
-    /// [`SourceHandle::streaming`](crate::SourceHandle::streaming).
-    pub body: Option<Body>,
     /// The topic as the source named it.
     pub topic: Topic,
     /// The media type, at most 256 bytes.
@@ -86,7 +82,6 @@ impl Envelope {
     pub fn new(topic: Topic, payload: Bytes, received_at: Instant) -> Self {
         Self {
             payload,
-            body: None,
             topic,
             content_type: None,
             trace: None,
@@ -108,14 +103,6 @@ impl Envelope {
             received_at,
             arrival: None,
         }
-    }
-
-    /// Replaces the payload with a streamed body. The message becomes at-most-once, because a route
-    /// can neither retry nor spool it. Redelivery is up to the source.
-    pub fn set_body(&mut self, body: Body) {
-        self.payload = Bytes::new();
-        self.at_most_once = true;
-        self.body = Some(body);
     }
 
     /// Returns the user name of the sending client, if it logged in with one. Weida peers have

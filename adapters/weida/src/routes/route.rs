@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use weida_bridge::adapter::{DeliveryReports, RouteSpec, RouteStats};
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::message::body::Streaming;
 use weida_bridge::{ComponentContext, RouteId, RouteTableError, SourceHandle};
 
 /// One configuration of a route with a weida end.
@@ -62,9 +61,5 @@ impl WeidaRoute {
 
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.spec.route.max_message_bytes
-    }
-
-    pub(crate) fn streaming(&self) -> Option<&Streaming> {
-        self.source.streaming()
     }
 }

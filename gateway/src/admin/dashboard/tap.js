@@ -96,7 +96,6 @@ const OUTCOME_COLORS = {
 };
 
 function payloadText(sample) {
-  if (sample.payload_bytes === null) return "(streamed payload)";
   if (sample.payload_bytes === 0) return "(empty payload)";
   return sample.payload === undefined
     ? `hex ${sample.payload_hex.replace(/../g, "$& ")}`
@@ -105,11 +104,7 @@ function payloadText(sample) {
 
 function sampleView(title, sample) {
   if (!sample) return null;
-  const facts = [
-    sample.content_type,
-    sample.payload_bytes !== null && bytes(sample.payload_bytes),
-    sample.truncated && "truncated",
-  ];
+  const facts = [sample.content_type, bytes(sample.payload_bytes), sample.truncated && "truncated"];
   return h(
     "div",
     { class: "sample" },

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use weida_bridge::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, NativeDeadLetters,
-    RouteEnd, RouteSpec, Streaming,
+    RouteEnd, RouteSpec,
 };
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{
@@ -320,42 +320,7 @@ impl RouteConfig {
                     .map_or(Duration::ZERO, |time| time.get()),
                 max_topics: report.max_topics.get(),
             }),
-            streaming: self.streaming(),
             ..RouteSettings::default()
         }
-    }
-
-    /// Returns the payload size above which bodies are streamed, and the maximum number of
-    /// concurrently streamed bodies. Returns `None` if the source, the destination or a setting
-    /// needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.
-    fn streaming(&self) -> Option<(usize, usize)> {
-        /// Maximum number of concurrently streamed bodies. A weida connection's receive window
-        /// covers sixteen streams, and each unread body occupies one.
-        const MAX_STREAMED_BODIES: usize = 8;
-
-        let ((Streaming::Above(threshold), Streaming::Supported)
-        | (Streaming::Supported, Streaming::Above(threshold))) =
-            (self.source.streaming, self.sink.streaming)
-        else {
-            return None;
-        };
-        let options = &self.options;
-        let uses_store = self.overflow == Overflow::Spill
-            || ![DeadLetterTo::Store, DeadLetterTo::Discard].contains(&self.dead_letter_to);
-        // With these settings, other messages would have to wait behind a body that its sender
-        // transmits slowly.
-        let processes_in_sequence = self.ordering != Ordering::None
-            || options.dedup.is_some()
-            || options.report.is_some()
-            || options.circuit_breaker.is_some();
-        let routes = self.alternatives.iter().chain([self]);
-        let mut pipelines = routes.filter_map(|route| route.pipeline.as_deref());
-        let needs_payload = pipelines.any(Pipeline::needs_payload);
-        let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
-        let can_stream = is_one_to_one
-            && threshold < self.route.max_message_bytes
-            && !(uses_store || processes_in_sequence || needs_payload);
-        // Leave half of `max_in_flight` for messages that are not streamed.
-        can_stream.then_some((threshold, MAX_STREAMED_BODIES.min(self.max_in_flight / 2)))
     }
 }

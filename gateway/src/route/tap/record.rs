@@ -86,8 +86,8 @@ pub(crate) struct MessageSample {
     content_type: Option<String>,
     /// Headers in their original order. Values that look like credentials are hidden.
     headers: Vec<[String; 2]>,
-    /// Size of the whole payload. Absent for a streamed body, which is not sampled.
-    payload_bytes: Option<usize>,
+    /// Size of the whole payload.
+    payload_bytes: usize,
     /// The start of the payload, if it is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
@@ -212,7 +212,6 @@ impl MessageSample {
         let sample = Self::new(content_type, &envelope.headers, &envelope.payload);
         Self {
             topic: topic.map(shorten),
-            payload_bytes: sample.payload_bytes.filter(|_| envelope.body.is_none()),
             ..sample
         }
     }
@@ -236,7 +235,7 @@ impl MessageSample {
             topic: None,
             content_type: content_type.map(shorten),
             headers: headers.iter().take(MAX_HEADERS).map(header).collect(),
-            payload_bytes: Some(payload.len()),
+            payload_bytes: payload.len(),
             payload: text.map(str::to_owned),
             payload_hex: text.is_none().then(|| HEXLOWER.encode(start)),
             truncated: is_cut || headers.len() > MAX_HEADERS,

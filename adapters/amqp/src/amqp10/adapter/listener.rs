@@ -10,7 +10,7 @@ use weida_bridge::access::acl::{AclPattern, Pattern as _, StoredPublish};
 use weida_bridge::access::auth::PrincipalKind;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    RouteEndSpec, SinkCaps, SourceCaps, Streaming, Task,
+    RouteEndSpec, SinkCaps, SourceCaps, Task,
 };
 use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
 use weida_bridge::engine::{DeadLetterTarget, Unroutable};
@@ -131,7 +131,6 @@ impl Adapter for Amqp10Listener {
                 .auth
                 .iter()
                 .any(AuthMethod::uses_password),
-            streaming: Streaming::Above(source.stream_above.get()),
             ..SourceCaps::new(&AMQP)
         }
     }
@@ -143,12 +142,6 @@ impl Adapter for Amqp10Listener {
     ) -> SinkCaps {
         check_address(&sink.address, cx.section, out);
         let fan_out = cx.scope.source.is_some_and(|source| source.fan_out);
-        let stores = cx.instance().options.amqp.durable_terminus == DurableTerminus::Store;
-        if stores && cx.section.has("stream_above") {
-            report!(out, warning "W015" at cx.section.key("stream_above"),
-                "`stream_above` has no effect, because the listener stores messages";
-                help: "remove `stream_above`");
-        }
         let reason = "an AMQP client only reports that it accepted a message";
         SinkCaps {
             template: sink.topic.clone(),
@@ -158,10 +151,6 @@ impl Adapter for Amqp10Listener {
             unroutable: match fan_out {
                 true => Unroutable::Filter,
                 false => Unroutable::Retry,
-            },
-            streaming: match stores {
-                true => Streaming::No,
-                false => Streaming::Above(sink.stream_above.get()),
             },
             ..SinkCaps::new(&AMQP)
         }

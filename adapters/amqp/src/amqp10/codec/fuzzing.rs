@@ -3,9 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::{
-    BodyDecoder, Decoded, FrameKind, Message, Performative, SaslFrame, Section, decode_frame,
-};
+use super::{Decoded, FrameKind, Message, Performative, SaslFrame, decode_frame};
 
 const MAX_FRAME_BYTES: usize = 65_536;
 
@@ -35,24 +33,9 @@ pub fn amqp10_frames(data: &[u8]) {
 
 /// Decodes arbitrary bytes as a message, and checks that a valid message round-trips.
 pub fn amqp10_message(data: &[u8]) {
-    let streamed = decode_streamed(data, MAX_FRAME_BYTES);
-    assert_eq!(
-        decode_streamed(data, 1),
-        streamed,
-        "the result depends on frame boundaries"
-    );
     let Ok(message) = Message::decode(&Bytes::copy_from_slice(data)) else {
         return;
     };
-    if let Some(streamed) = streamed {
-        let buffered = message.body.iter().flat_map(|section| match section {
-            Section::Data(bytes) | Section::Value(_, bytes) | Section::Sequence(bytes) => bytes,
-        });
-        assert!(
-            buffered.eq(&streamed),
-            "buffered and streamed payloads differ"
-        );
-    }
     let mut written = BytesMut::new();
     message.encode(&mut written);
     let decoded = Message::decode(&written.clone().freeze()).expect("encoded output decodes");
@@ -60,15 +43,4 @@ pub fn amqp10_message(data: &[u8]) {
     decoded.encode(&mut wire);
     // Compare bytes instead of values, because NaN is not equal to itself.
     assert_eq!(wire, written, "encoding is not stable");
-}
-
-/// Returns the payload of a message whose body arrives in chunks of `part_bytes`.
-fn decode_streamed(data: &[u8], part_bytes: usize) -> Option<BytesMut> {
-    let mut body = Bytes::copy_from_slice(data);
-    let (mut decoder, _head) = BodyDecoder::split_leading_sections(&mut body, false).ok()?;
-    let mut payload = BytesMut::new();
-    for part in body.chunks(part_bytes) {
-        decoder.decode(body.slice_ref(part), &mut payload).ok()?;
-    }
-    decoder.is_complete().then_some(payload)
 }

@@ -15,7 +15,6 @@
 //! | `outcome` | delivery states |
 //! | `sasl` | SASL frames |
 //! | `message` | message sections |
-//! | `body_decoder` | incremental decoding of a streamed body |
 //! | `error` | error conditions and decode errors |
 //!
 //! `docs/decisions/0042-amqp10-engine.md` explains why this is not a third-party library.
@@ -26,7 +25,6 @@
     clippy::cast_possible_truncation
 )]
 
-mod body_decoder;
 mod error;
 mod frame;
 #[doc(hidden)]
@@ -44,7 +42,6 @@ mod transfer;
 mod value;
 mod writer;
 
-pub use body_decoder::{BodyDecoder, BodyKind, encode_body_header};
 pub use error::{Condition, DecodeError, ErrorBody};
 pub use frame::{
     Decoded, Frame, FrameError, FrameKind, ProtocolHeader, decode_frame, encode_empty,

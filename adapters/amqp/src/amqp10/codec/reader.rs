@@ -111,7 +111,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the data width for a format code. Consumes the size prefix of variable-width
     /// formats.
-    pub(super) fn width(&mut self, got: u8) -> Result<usize, DecodeError> {
+    fn width(&mut self, got: u8) -> Result<usize, DecodeError> {
         let item = "a value";
         Ok(match got {
             0x40..=0x4f => 0,

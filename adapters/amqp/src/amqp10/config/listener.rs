@@ -9,9 +9,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::access::acl::AclRule;
 use weida_bridge::adapter::RouteSpec;
-use weida_bridge::config::{
-    Count, GIB, HOUR, KIB, Limits, ListenerConfig, MIB, SECOND, Size, Time,
-};
+use weida_bridge::config::{Count, HOUR, KIB, Limits, ListenerConfig, SECOND, Size, Time};
 use weida_bridge::message::names::syntax::{MQTT, NATS};
 use weida_bridge::{HeaderNames, Route};
 
@@ -83,9 +81,6 @@ pub struct SourceConfig {
     /// How a message's body becomes the payload.
     #[serde(default)]
     pub body: Body,
-    /// The size above which a message is forwarded to a weida peer while it is still arriving.
-    #[serde(default = "stream_above")]
-    pub stream_above: Size<{ 512 * KIB }, GIB>,
 }
 
 /// `to` at an AMQP 1.0 listener.
@@ -95,17 +90,10 @@ pub struct SinkConfig {
     pub address: String,
     /// The template for the subject. The default is `"{topic}"`.
     pub topic: Option<String>,
-    /// The size above which a message from a weida peer is forwarded while it is still arriving.
-    #[serde(default = "stream_above")]
-    pub stream_above: Size<{ 512 * KIB }, GIB>,
 }
 
 const fn credit() -> Count<1, 65_535> {
     Count::new(128)
-}
-
-const fn stream_above() -> Size<{ 512 * KIB }, GIB> {
-    Size::new(MIB)
 }
 
 /// How the body of an AMQP 1.0 message becomes the payload.
@@ -218,7 +206,6 @@ impl IngressRoute {
                 address: address.to_owned(),
                 credit: credit(),
                 body: Body::default(),
-                stream_above: stream_above(),
             },
             default_topic: Box::default(),
             removed_headers: HeaderNames::default(),

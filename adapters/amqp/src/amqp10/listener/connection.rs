@@ -28,7 +28,7 @@ use self::admission::Interrupt;
 use self::unrouted::UnroutedLink;
 use super::attach::LinkAccess;
 use super::login::{self, FailedLogin};
-use super::outgoing::{OutgoingLinks, SendMode};
+use super::outgoing::OutgoingLinks;
 use super::pending_attach::AttachTracker;
 use super::read_buffer::ReadBuffer;
 use super::registration::Registration;
@@ -202,7 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let next = match drain_deadline {
                     // `unconstrained` keeps tokio's cooperative budget from making a route with
                     // messages look empty.
-                    None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(SendMode::All, cx)))
+                    None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(true, cx)))
                         .now_or_never(),
                     Some(_) => None,
                 };
@@ -219,11 +219,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.update_upload();
             let deadline = self.next_deadline(drain_deadline);
             self.is_reading = self.can_read(pending_bytes) && !self.awaits_upload;
-            let mode = match drain_deadline {
-                _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Blocked,
-                Some(_) => SendMode::StreamsOnly,
-                None => SendMode::All,
-            };
+            let may_send = pending_bytes < MAX_OUTPUT_BYTES && drain_deadline.is_none();
             let can_write = pending_bytes > 0 || unflushed;
             self.input.reserve();
             self.registration.set_load(self.outgoing.load());
@@ -265,11 +261,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     Some(completed) => self.finish_attach(completed),
                     None => self.detach_stolen_links(),
                 },
-                next = poll_fn(|cx| self.outgoing.poll_next(mode, cx)) => {
+                next = poll_fn(|cx| self.outgoing.poll_next(may_send, cx)) => {
                     self.outgoing.send(next, &mut self.connection, &self.shared);
                     while self.connection.output().len() < MAX_OUTPUT_BYTES
                         && let Some(next) =
-                            poll_fn(|cx| self.outgoing.poll_next(mode, cx)).now_or_never()
+                            poll_fn(|cx| self.outgoing.poll_next(may_send, cx)).now_or_never()
                     {
                         self.outgoing.send(next, &mut self.connection, &self.shared);
                     }
@@ -484,16 +480,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.dispatch_unrouted(link, &kind, delivery);
                 } else if let Some(incoming) = &mut self.incoming {
                     incoming.offer(link, delivery, now);
-                }
-            }
-            Event::LargeMessage(link) => {
-                if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.is_stopping) {
-                    incoming.on_large_message(link, &mut self.connection, now);
-                }
-            }
-            Event::Part(link, part) => {
-                if let Some(incoming) = &mut self.incoming {
-                    incoming.on_part(link, part);
                 }
             }
             // The loop checks credit before every wait, and `SessionEnded` occurs only on dialed

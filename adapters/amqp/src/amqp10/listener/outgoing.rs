@@ -2,7 +2,6 @@
 //! messages and tracks their settlement.
 
 mod durable;
-mod streams;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,9 +14,8 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
 use weida_bridge::adapter::clients::ClientLoad;
-use weida_bridge::{BoxFuture, Outcome, Refusal};
+use weida_bridge::{BoxFuture, Outcome};
 
-use self::streams::{OutgoingStreams, StreamSteps};
 use super::attach::AttachRejection;
 use super::durable_link::{
     DurableLink, LocalUnsettled, ReadyTransfer, RemoteUnsettled, StoreWrite,
@@ -36,16 +34,6 @@ const PRESETTLED_OUTCOME: Outcome = Outcome::Published {
     copies: 1,
     dropped: 0,
 };
-
-/// The kinds of transfers that may be sent now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SendMode {
-    /// None, because the output buffer is full.
-    Blocked,
-    /// Only the remainder of streamed messages, because the listener is shutting down.
-    StreamsOnly,
-    All,
-}
 
 /// The source of a link's messages.
 enum LinkFeed {
@@ -91,7 +79,6 @@ pub(super) struct OutgoingLinks {
     detached: Vec<(Box<DurableLink>, bool)>,
     /// The generation of the most recent durable link.
     last_generation: u64,
-    streams: OutgoingStreams,
 }
 
 struct OutgoingLink {
@@ -171,8 +158,6 @@ pub(super) enum OutgoingWork {
     Stored(LinkId),
     Copied(LinkId, Arc<UnsettledDelivery>),
     Reply(LinkId, Bytes),
-    /// Streamed messages can make progress.
-    Streams(StreamSteps),
     /// A store write has completed.
     Written(Box<StoreWrite>),
 }
@@ -305,7 +290,6 @@ impl OutgoingLinks {
             return;
         };
         self.have_links_changed = true;
-        self.streams.detach(link);
         let is_retained = matches!(state.feed, LinkFeed::Durable(_)) && !is_closed;
         let keys = self.in_flight.range((link, 0)..=(link, u32::MAX));
         let keys = Vec::from_iter(keys.map(|(key, _)| *key));
@@ -363,29 +347,18 @@ impl OutgoingLinks {
 
     /// Updates which links can send, from the connection's credit and windows.
     pub(super) fn refresh(&mut self, connection: &Connection) {
-        self.streams.refresh(connection);
-        self.update_links(connection);
-    }
-
-    fn update_links(&mut self, connection: &Connection) {
         for (link, state) in &mut self.links {
             state.update_readiness(*link, connection, &self.in_flight, self.stored_bytes);
         }
     }
 
-    /// Polls for the next message or chunk. Returns `Pending` also if no link can send.
-    pub(super) fn poll_next(&mut self, mode: SendMode, cx: &mut Context<'_>) -> Poll<OutgoingWork> {
+    /// Polls for the next completed store write or, if `may_send` is set, the next message. Returns
+    /// `Pending` also if no link can send.
+    pub(super) fn poll_next(&mut self, may_send: bool, cx: &mut Context<'_>) -> Poll<OutgoingWork> {
         if let Poll::Ready(Some(written)) = self.writes.poll_next_unpin(cx) {
             return Poll::Ready(OutgoingWork::Written(Box::new(written)));
         }
-        // Poll streams first, so that new messages cannot starve them. Each advances by one chunk
-        // only.
-        if mode != SendMode::Blocked
-            && let Some(steps) = self.streams.poll(cx)
-        {
-            return Poll::Ready(OutgoingWork::Streams(steps));
-        }
-        if mode != SendMode::All {
+        if !may_send {
             return Poll::Pending;
         }
         let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
@@ -412,7 +385,6 @@ impl OutgoingLinks {
     ) {
         let now = Instant::now();
         let link = match next {
-            OutgoingWork::Streams(steps) => return self.advance_streams(steps, connection, shared),
             OutgoingWork::Written(written) => {
                 let link = written.link;
                 if let Some(error) = self.on_stored(*written) {
@@ -442,11 +414,6 @@ impl OutgoingLinks {
             }
             OutgoingWork::Routed(link, source, delivery) => {
                 match self.links.get_mut(&link).map(|state| &mut state.feed) {
-                    // A streamed body cannot be stored.
-                    Some(LinkFeed::Durable(_)) if delivery.envelope.body.is_some() => {
-                        let reason = "a durable link cannot take a streamed body";
-                        source.fail(delivery, Outcome::Refused(Refusal::TooLarge), reason);
-                    }
                     Some(LinkFeed::Durable(durable)) => {
                         self.stored_bytes += delivery.bytes();
                         self.writes.push_back(durable.write(link, delivery));
@@ -458,7 +425,7 @@ impl OutgoingLinks {
         };
         if !connection.has_window(link) {
             // The other links of the session must not take messages that cannot be sent.
-            self.update_links(connection);
+            self.refresh(connection);
         } else if let Some(state) = self.links.get_mut(&link) {
             state.update_readiness(link, connection, &self.in_flight, self.stored_bytes);
         }
@@ -473,9 +440,6 @@ impl OutgoingLinks {
         shared: &ListenerShared,
         now: Instant,
     ) {
-        if let Some(body) = delivery.envelope.body.clone() {
-            return self.begin_stream(link, (source, delivery, &body), connection, shared);
-        }
         let requests = (&shared.requests, shared.config.max_message_bytes());
         let encoded = match source.is_request() {
             true => source.encode_request(&mut delivery, requests, now),
@@ -500,7 +464,6 @@ impl OutgoingLinks {
 
     /// Handles the client's disposition of a delivery.
     pub(super) fn on_settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
-        self.streams.on_settled(link, id, disposition);
         if let Some((source, delivery)) = self.remove_in_flight((link, id)) {
             source.on_settled(delivery, disposition, self.client);
         }
@@ -518,7 +481,7 @@ impl OutgoingLinks {
     /// Returns the number of messages that wait for an outcome or a store write. Stored messages
     /// are not counted, because they survive a shutdown.
     pub(super) fn unsettled(&self) -> usize {
-        self.unstored().count() + self.writes.len() + self.streams.len()
+        self.unstored().count() + self.writes.len()
     }
 
     /// Returns the unsettled messages that their route still holds.

@@ -71,18 +71,15 @@ impl Intake<'_> {
         (envelope, converted)
     }
 
-    /// Pushes a message to the route, after `finish` has changed its envelope. Returns the reply
-    /// address if it is a request.
+    /// Pushes a message to the route. Returns the reply address if it is a request.
     pub(crate) fn push(
         &self,
         source: &mut SourceHandle,
         tag: AckTag,
         (mut envelope, converted): ConvertedMessage,
-        finish: impl FnOnce(&mut Envelope),
     ) -> Option<ReplyTo> {
         match converted {
             Ok(reply_to) => {
-                finish(&mut envelope);
                 source.push(Some(tag), envelope);
                 reply_to
             }

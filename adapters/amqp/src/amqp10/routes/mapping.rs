@@ -17,13 +17,11 @@ use weida_bridge::{
     Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic,
 };
 
-pub(crate) use self::body::set_streamed_kind;
 pub(crate) use self::headers::{PropertyMapper, from_envelope};
 use self::headers::{from_headers, set_text};
 pub(crate) use self::value_text::to_text;
 use crate::amqp10::codec::{
-    BodyKind, Condition, DeliveryState, ErrorBody, Message, MessageProperties, Section, Value,
-    encode_body_header,
+    Condition, DeliveryState, ErrorBody, Message, MessageProperties, Value,
 };
 use crate::headers::add_gateway_headers;
 use crate::topic::{ERROR, ERROR_PROPERTY, PEER, outcome_of_error};
@@ -154,21 +152,6 @@ pub(crate) fn encode_message(message: &Message) -> Bytes {
     let mut encoded = BytesMut::with_capacity(message.body_bytes() + 256);
     message.encode(&mut encoded);
     encoded.freeze()
-}
-
-/// Encodes what precedes a streamed body of `length` bytes. The footer is left out, because the
-/// body must be the last section.
-pub(crate) fn encode_before_body(mut message: Message, length: u32) -> Bytes {
-    let kind = match message.body.pop() {
-        Some(Section::Value(Value::String(_), _)) => BodyKind::String,
-        Some(Section::Value(Value::Binary(_), _)) => BodyKind::Binary,
-        Some(_) | None => BodyKind::Data,
-    };
-    (message.body, message.footer) = (Vec::new(), Value::Null);
-    let mut head = BytesMut::new();
-    message.encode(&mut head);
-    encode_body_header(kind, length, &mut head);
-    head.freeze()
 }
 
 /// Returns whether a message that may have been processed must not be sent again.

@@ -4,7 +4,6 @@ mod deliveries;
 mod dial;
 mod links;
 mod login;
-mod streaming;
 
 pub use dial::ClientLogin;
 
@@ -16,7 +15,7 @@ use tokio::time::Instant;
 
 use self::dial::ClientState;
 use super::limits::ConnectionLimits;
-use super::link::{Delivery, Link, MessagePart};
+use super::link::{Delivery, Link};
 use super::session::Session;
 use crate::amqp10::codec::{
     Attach, Condition, DecodeError, Decoded, DeliveryState, ErrorBody, FrameKind, Open,
@@ -55,12 +54,6 @@ pub enum Event {
     Attached(LinkId, Box<Attach>),
     /// The peer sent a message. Respond with [`Connection::settle`].
     Delivered(LinkId, Delivery),
-    /// An incomplete message exceeded the [streaming threshold](Connection::stream_above). It is
-    /// buffered until it is complete, unless the caller responds with
-    /// [`Connection::start_receiving_stream`].
-    LargeMessage(LinkId),
-    /// The peer sent another part of a streamed message.
-    Part(LinkId, MessagePart),
     /// The peer granted credit or requested a drain.
     Credit(LinkId),
     /// The peer settled an outgoing delivery, with an outcome or without one.

@@ -27,38 +27,6 @@ pub struct Delivery {
     pub discarded_bytes: Option<usize>,
 }
 
-/// A part of a streamed message.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MessagePart {
-    /// The next bytes of the encoded sections.
-    pub bytes: Bytes,
-    /// Whether the message continues after this part.
-    pub continuation: Continuation,
-}
-
-impl MessagePart {
-    /// Creates a part without data.
-    #[must_use]
-    pub const fn empty(continuation: Continuation) -> Self {
-        let bytes = Bytes::new();
-        Self {
-            bytes,
-            continuation,
-        }
-    }
-}
-
-/// The state of a streamed message after a part.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Continuation {
-    /// Another part follows.
-    More,
-    /// The message is complete.
-    End,
-    /// The sender aborted the message, and all its parts must be discarded.
-    Abort,
-}
-
 /// The delivery tag of a message on a durable link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeliveryTag {
@@ -122,15 +90,11 @@ pub(super) struct ReceiverLink {
     pub(super) paused: bool,
     max_message_bytes: usize,
     partial: Option<PartialMessage>,
-    /// The size above which an incomplete message is reported for streaming.
-    pub(super) stream_threshold: usize,
     /// The size above which a message's content is discarded.
     pub(super) discard_threshold: usize,
     /// Whether up to another window of transfers is accepted without credit. RabbitMQ 3 does not
     /// subtract the transfers in transit from new credit.
     pub(super) tolerates_overdraft: bool,
-    /// Streamed deliveries that the sender aborted or settled after they were passed to the caller.
-    sender_settled: Vec<u32>,
 }
 
 /// A partially received message.
@@ -140,26 +104,8 @@ struct PartialMessage {
     settled: bool,
     format: u32,
     bytes: BytesMut,
-    /// The number of bytes passed to the caller, if the message is streamed.
-    streamed_bytes: Option<usize>,
     /// The number of bytes received, if the message is being discarded.
     discarded_bytes: Option<usize>,
-    /// The outcome, if the caller settled the message before its last frame.
-    outcome: Option<DeliveryState>,
-}
-
-/// The result of receiving a transfer frame.
-#[derive(Debug)]
-pub(super) enum TransferResult {
-    /// The message is incomplete, or was aborted.
-    Pending,
-    /// The message is complete.
-    Complete(Delivery),
-    /// The message is incomplete, and has just exceeded the streaming threshold.
-    LargeMessage,
-    /// A part of a streamed message. The last part carries the delivery ID and a deferred outcome,
-    /// if there is one.
-    Part(MessagePart, Option<(u32, DeliveryState)>),
 }
 
 /// An error that closes a link: its condition and description.
@@ -180,9 +126,7 @@ impl ReceiverLink {
             tolerates_overdraft: false,
             max_message_bytes: params.max_message_bytes,
             partial: None,
-            stream_threshold: usize::MAX,
             discard_threshold: usize::MAX,
-            sender_settled: Vec::new(),
         }
     }
 
@@ -198,60 +142,35 @@ impl ReceiverLink {
             .map_or(0, |partial| partial.bytes.len())
     }
 
-    /// Processes one transfer frame.
+    /// Processes one transfer frame. Returns the message if the frame completes it.
     pub(super) fn on_transfer(
         &mut self,
         transfer: &Transfer,
         mut part: Bytes,
-    ) -> Result<TransferResult, LinkError> {
+    ) -> Result<Option<Delivery>, LinkError> {
         let mut partial = match self.partial.take() {
             Some(partial) => partial,
             None => self.begin_delivery(transfer)?,
         };
         if transfer.aborted {
-            return Ok(match partial.streamed_bytes {
-                Some(_) => self.forward_part(partial, MessagePart::empty(Continuation::Abort)),
-                None => TransferResult::Pending,
-            });
+            return Ok(None);
         }
         // Any frame of a delivery may settle it. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
-        let consumed = partial.streamed_bytes.or(partial.discarded_bytes);
-        let before = consumed.unwrap_or(partial.bytes.len());
+        let before = partial.discarded_bytes.unwrap_or(partial.bytes.len());
         let size = before.saturating_add(part.len());
         if size > self.max_message_bytes {
             let description = "message exceeds the link's max-message-size";
             return Err(LinkError(Condition::MessageSizeExceeded, description));
-        }
-        if let Some(streamed_bytes) = &mut partial.streamed_bytes {
-            *streamed_bytes = size;
-            let continuation = if transfer.more {
-                Continuation::More
-            } else {
-                Continuation::End
-            };
-            return Ok(self.forward_part(
-                partial,
-                MessagePart {
-                    bytes: part,
-                    continuation,
-                },
-            ));
         }
         if size > self.discard_threshold {
             partial.discarded_bytes = Some(size);
             (partial.bytes, part) = (BytesMut::new(), Bytes::new());
         }
         if transfer.more {
-            let crossed_threshold =
-                partial.format == 0 && (before..size).contains(&self.stream_threshold);
             partial.bytes.extend_from_slice(&part);
             self.partial = Some(partial);
-            return Ok(if crossed_threshold {
-                TransferResult::LargeMessage
-            } else {
-                TransferResult::Pending
-            });
+            return Ok(None);
         }
         let message = match partial.bytes.is_empty() {
             // The common case of one frame. Copy a short one, or it would pin the whole read
@@ -264,59 +183,13 @@ impl ReceiverLink {
             }
         };
         self.unsettled += 1;
-        Ok(TransferResult::Complete(Delivery {
+        Ok(Some(Delivery {
             id: partial.id,
             settled: partial.settled,
             format: partial.format,
             message,
             discarded_bytes: partial.discarded_bytes,
         }))
-    }
-
-    fn forward_part(&mut self, partial: PartialMessage, part: MessagePart) -> TransferResult {
-        if part.continuation == Continuation::More {
-            self.partial = Some(partial);
-            return TransferResult::Part(part, None);
-        }
-        if partial.settled || part.continuation == Continuation::Abort {
-            self.sender_settled.push(partial.id);
-        }
-        TransferResult::Part(part, partial.outcome.map(|state| (partial.id, state)))
-    }
-
-    /// Returns the buffered start of the message, and streams its remaining frames.
-    pub(super) fn start_stream(&mut self) -> Option<Delivery> {
-        let partial = self
-            .partial
-            .as_mut()
-            .filter(|partial| partial.streamed_bytes.is_none())?;
-        partial.streamed_bytes = Some(partial.bytes.len());
-        self.unsettled += 1;
-        Some(Delivery {
-            id: partial.id,
-            settled: partial.settled,
-            format: partial.format,
-            message: std::mem::take(&mut partial.bytes).freeze(),
-            discarded_bytes: None,
-        })
-    }
-
-    /// Returns the slot for the deferred outcome of an incomplete delivery. Many clients cannot
-    /// handle a disposition for a delivery that they are still sending.
-    pub(super) fn deferred_outcome(&mut self, id: u32) -> Option<&mut Option<DeliveryState>> {
-        let partial = self.partial.as_mut().filter(|partial| partial.id == id)?;
-        Some(&mut partial.outcome)
-    }
-
-    /// Returns whether the sender settled or aborted a streamed delivery, and clears that record.
-    pub(super) fn take_sender_settled(&mut self, id: u32) -> bool {
-        let index = self
-            .sender_settled
-            .iter()
-            .position(|settled_id| *settled_id == id);
-        index
-            .map(|index| self.sender_settled.swap_remove(index))
-            .is_some()
     }
 
     fn begin_delivery(&mut self, transfer: &Transfer) -> Result<PartialMessage, LinkError> {
@@ -342,9 +215,7 @@ impl ReceiverLink {
             settled: false,
             format: transfer.message_format.unwrap_or(0),
             bytes: BytesMut::new(),
-            streamed_bytes: None,
             discarded_bytes: None,
-            outcome: None,
         })
     }
 
@@ -411,8 +282,6 @@ pub(super) struct PendingTransfer {
     pub(super) settled: bool,
     pub(super) has_started: bool,
     pub(super) remaining: Bytes,
-    /// Whether the message continues after `remaining`.
-    pub(super) continuation: Continuation,
     /// An explicit delivery tag. The default is the delivery ID.
     pub(super) tag: Option<DeliveryTag>,
 }

@@ -17,4 +17,4 @@ mod session;
 pub use connection::{ClientLogin, Connection, Event, LinkId, ProtocolViolation};
 pub use limits::ConnectionLimits;
 pub(crate) use limits::MAX_FRAME_BYTES;
-pub use link::{Continuation, Delivery, DeliveryTag, LinkParams, MessagePart};
+pub use link::{Delivery, DeliveryTag, LinkParams};

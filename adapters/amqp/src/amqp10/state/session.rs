@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::limits::ConnectionLimits;
-use super::link::{Continuation, DeliveryTag, Link, PendingTransfer, SenderLink};
+use super::link::{DeliveryTag, Link, PendingTransfer, SenderLink};
 use crate::amqp10::codec::{
     Begin, DeliveryState, Detach, Disposition, ErrorBody, Flow, Performative, Role, Transfer,
 };
@@ -275,7 +275,6 @@ impl Session {
             settled,
             has_started: false,
             remaining: message,
-            continuation: Continuation::End,
             tag,
         });
         Some(id)
@@ -290,7 +289,6 @@ impl Session {
             };
             while let Some(message) = sending.front_mut()
                 && self.remote_window > 0
-                && !(message.remaining.is_empty() && message.continuation == Continuation::More)
             {
                 let part = message
                     .remaining
@@ -307,10 +305,9 @@ impl Session {
                     }),
                     message_format: first.then_some(0),
                     settled: Some(message.settled),
-                    more: !message.remaining.is_empty()
-                        || message.continuation == Continuation::More,
+                    more: !message.remaining.is_empty(),
                     resume: first && tag.is_some_and(|tag| tag.resumed),
-                    aborted: message.continuation == Continuation::Abort,
+                    aborted: false,
                 };
                 let done = !transfer.more;
                 Performative::Transfer(transfer).encode(self.channel, &part, out);

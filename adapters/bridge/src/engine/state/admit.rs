@@ -303,7 +303,7 @@ impl RouteCore {
         if self.settings.forwards {
             return self.forward_admission(options, message.size + ENTRY_OVERHEAD, now);
         }
-        let can_spill = self.spool.exists && message.envelope.body.is_none();
+        let can_spill = self.spool.exists;
         let source_spools = options.spool_when_slow && self.settings.can_spool && can_spill;
         let is_held = self.paused || self.halted || self.are_dead_letters_full();
         let is_held = is_held && !options.replay;

@@ -328,7 +328,6 @@ impl RouteCore {
         let envelope = &self.entries[index].envelope;
         self.settings.pass_through
             || self.settings.requests.is_some()
-            || envelope.body.as_ref().is_some_and(|body| body.is_taken())
             || (class == OutcomeClass::Indeterminate && self.is_at_most_once(envelope))
     }
 
@@ -686,17 +685,7 @@ impl RouteCore {
         if self.settings.keep_history && classify(&outcome) == OutcomeClass::Delivered {
             self.spool.add_to_history(Arc::clone(envelope));
         }
-        let mut action = action(&outcome, self.is_at_most_once(envelope));
-        if let Some(body) = &envelope.body {
-            match classify(&outcome) {
-                OutcomeClass::Delivered => body.count_delivered(),
-                // The route cannot read a streamed body twice, but its source can send it again.
-                OutcomeClass::Unavailable
-                | OutcomeClass::Indeterminate
-                | OutcomeClass::Uncertain => action = AckAction::Requeue,
-                OutcomeClass::Removed | OutcomeClass::NoSubscriber | OutcomeClass::Rejected(_) => {}
-            }
-        }
+        let action = action(&outcome, self.is_at_most_once(envelope));
         if self.settings.forwards {
             #[cfg(feature = "cluster")]
             if !(action == AckAction::Requeue && envelope.redeliverable) {

@@ -141,7 +141,6 @@ impl RouteCore {
         let may_resend = (self.has_ordered_destination()
             || self.settings.ordering != Ordering::None)
             && !self.is_at_most_once(&entry.envelope)
-            && entry.envelope.body.is_none()
             && !entry.recalled;
         let (key, seq, was_unconfirmed) = (entry.key, entry.seq, entry.was_unconfirmed);
         let Some(state) = self.keys.states.get_mut(&key) else {

@@ -14,7 +14,7 @@ impl RouteCore {
         let may_spool = self.settings.can_spool || self.settings.overflow == Overflow::Spill;
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
-                State::Queued | State::Spilling | State::Held => entry.envelope.body.is_none(),
+                State::Queued | State::Spilling | State::Held => true,
                 State::InFlight { .. } => !self.is_at_most_once(&entry.envelope) && !entry.recalled,
                 State::DeadLettering => false,
             };

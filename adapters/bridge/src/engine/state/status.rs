@@ -106,12 +106,7 @@ impl RouteCore {
             return Status::new(state, wait.reason.clone(), since);
         }
         let active_at = self.clock.active_at;
-        let awaits_ack = |(_, entry): (_, &super::Entry)| {
-            matches!(entry.state, State::InFlight { .. }) && entry.envelope.body.is_none()
-        };
-        if active_at + self.settings.unresponsive_after <= now
-            && self.entries.iter().any(awaits_ack)
-        {
+        if active_at + self.settings.unresponsive_after <= now && self.in_flight > 0 {
             let reason = "the destination has not acknowledged the messages in flight";
             return Status::new(Blocked, reason, Some(active_at));
         }

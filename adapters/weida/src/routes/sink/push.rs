@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, Fuse, FusedFuture as _};
+use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
@@ -30,7 +30,6 @@ use crate::client::LinkState;
 use crate::errors::SendFailure;
 use crate::routes::headers::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
 use crate::routes::route::WeidaRoute;
-use crate::routes::streamed;
 
 /// How long to wait for the first delivery report from a peer that is not a gateway, before the
 /// route is marked as failed.
@@ -65,7 +64,6 @@ impl PushSink {
         let mut unconfirmed = FuturesUnordered::new();
         let mut batch = Vec::new();
         let (pusher, link) = (&*self.pusher, &self.link);
-        let confirm = |written: WrittenTransfer| Either::Left(written.confirm());
         loop {
             if writing.is_terminated() && unconfirmed.is_empty() {
                 if state.is_closed {
@@ -80,17 +78,10 @@ impl PushSink {
             while writing.is_terminated()
                 && let Some(push) = state.next_push(&mut encoder)
             {
-                if push.delivery.envelope.body.is_some() {
-                    // A streamed body arrives at its source's pace, so write it concurrently. It
-                    // must not delay messages with other ordering keys.
-                    let sent = async move { push.write(pusher, link).await.confirm().await };
-                    unconfirmed.push(Either::Right(Box::pin(sent)));
-                    continue;
-                }
                 writing.set(push.write(pusher, link).fuse());
                 if let Some(written) = writing.as_mut().now_or_never() {
                     state.record_written(&written);
-                    unconfirmed.push(confirm(written));
+                    unconfirmed.push(written.confirm());
                 }
             }
             let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
@@ -115,7 +106,7 @@ impl PushSink {
                 }
                 written = &mut writing => {
                     state.record_written(&written);
-                    unconfirmed.push(confirm(written));
+                    unconfirmed.push(written.confirm());
                 }
                 () = &mut report_timer, if awaits_first_report => match state.is_closed {
                     // The sink was closed by a reload. Its replacement resends the messages,
@@ -166,11 +157,6 @@ struct PushState {
 struct KeyTransfers {
     unconfirmed: usize,
     next_number: u64,
-    /// Whether a message with a streamed body is in flight or in `waiting`. Such a message is sent
-    /// alone, to preserve the order.
-    has_streamed_body: bool,
-    /// Messages that are held back until all of this key's transfers are confirmed.
-    waiting: Vec<Delivery>,
 }
 
 impl PushState {
@@ -243,15 +229,6 @@ impl PushState {
     fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
             let delivery = self.unsent.pop_front()?;
-            let is_streamed = delivery.envelope.body.is_some();
-            if self.is_gateway
-                && let Some(key) = self.keys.get_mut(&delivery.key)
-                && (is_streamed || key.has_streamed_body)
-            {
-                key.has_streamed_body = true;
-                key.waiting.push(delivery);
-                continue;
-            }
             let mut encoded = match encoder.encode(&delivery.envelope) {
                 Ok(encoded) => encoded,
                 Err(failure) => {
@@ -278,7 +255,6 @@ impl PushState {
                 encoded.set_ordering(delivery.key, level.map(|_| sequence));
                 encoded.set_arrival(&delivery.envelope);
                 key.next_number += 1;
-                key.has_streamed_body = is_streamed;
             }
             key.unconfirmed += 1;
             let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
@@ -287,7 +263,7 @@ impl PushState {
                 encoded,
                 ack_on: self.ack_on,
                 to_gateway: self.is_gateway,
-                waits_for_path_check: !is_checked && !is_streamed,
+                waits_for_path_check: !is_checked,
             });
         }
     }
@@ -304,9 +280,7 @@ impl PushState {
             if let Entry::Occupied(mut transfers) = self.keys.entry(key) {
                 transfers.get_mut().unconfirmed -= 1;
                 if transfers.get().unconfirmed == 0 {
-                    for delivery in transfers.remove().waiting.into_iter().rev() {
-                        self.unsent.push_front(delivery);
-                    }
+                    transfers.remove();
                 }
             }
         }
@@ -332,9 +306,7 @@ impl PushState {
             | SendFailure::Uncertain(_)
             | SendFailure::Final(Outcome::Indeterminate, _) => {
                 self.is_path_checked = false;
-                let transfers = self.keys.get_mut(&key).into_iter();
-                let waiting = transfers.flat_map(|transfers| transfers.waiting.drain(..));
-                let mut ids: Vec<_> = waiting.map(|delivery| delivery.id).collect();
+                let mut ids = Vec::new();
                 self.unsent.retain(|delivery| {
                     ids.extend((delivery.key == key).then_some(delivery.id));
                     delivery.key != key
@@ -347,8 +319,7 @@ impl PushState {
     }
 
     fn return_unsent(&mut self) {
-        let waiting = self.keys.values_mut().flat_map(|key| key.waiting.drain(..));
-        let unsent = waiting.chain(self.unsent.drain(..));
+        let unsent = self.unsent.drain(..);
         self.sink
             .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
     }
@@ -380,7 +351,7 @@ impl EncodedPush {
     async fn write(self, pusher: &Pusher, link: &LinkState) -> WrittenTransfer {
         let EncodedMetadata { meta, prefix } = self.encoded;
         let envelope = &self.delivery.envelope;
-        let mut bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
+        let bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
         let mut cursors = None;
         let receipt = async {
             let needs_capability = meta.needs_capability;
@@ -405,18 +376,7 @@ impl EncodedPush {
                 let rtt = transports.map(|transport| transport.path.rtt).max();
                 Box::pin(sleep(PATH_CHECK_DELAY + 2 * rtt.unwrap_or_default())).await;
             }
-            let mut written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
-            if let (Ok(()), Some(body)) = (&written, &envelope.body) {
-                let streamed = Box::pin(streamed::write(body, &mut transfer)).await;
-                let body_failure = |cause| match cause {
-                    DropCause::Expired => {
-                        SendFailure::Unavailable("the streamed body stalled".into())
-                    }
-                    cause => SendFailure::dropped(cause, "the streamed body was interrupted"),
-                };
-                written = streamed.map_err(body_failure)?;
-                bytes += body.bytes_read();
-            }
+            let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
             let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;

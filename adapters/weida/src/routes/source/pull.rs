@@ -28,7 +28,6 @@ use crate::routes::headers::{self};
 use crate::routes::resync::ResyncQueries;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
-use crate::routes::streamed;
 
 /// Maximum number of unread transfers that the source takes from the runtime while its route is
 /// full. Further transfers stay queued in their connections, which then count against the
@@ -295,16 +294,6 @@ impl PullReader<'_, '_> {
             && !queue.reader.is_full()
             && let Some((permit, (transfer, received_at))) = queue.unread.pop()
         {
-            if let Some((slot, bytes)) =
-                streamed::reserve_stream_permit(self.route, &transfer, self.max_bytes)
-            {
-                let mut envelope = headers::decode(transfer.meta(), received_at);
-                inbound::record_stats(self.route, &envelope);
-                let reporter = transfer.reporter();
-                envelope.set_body(streamed::read(slot, bytes, transfer));
-                self.push_to_route(envelope, reporter, bytes as u64);
-                continue;
-            }
             let key = headers::ordering_key(transfer.meta());
             let reader = &mut queue.reader;
             if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)

@@ -67,9 +67,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let unsettled = attach.unsettled.map(|_| Value::Map(Vec::new()));
                 self.connection
                     .accept_resumed(link, params, unsettled, false);
-                if let Some(streaming) = address.streaming() {
-                    self.connection.stream_above(link, streaming.above_bytes());
-                }
             }
             AuthorizedLink::IncomingReplies(address, params) => {
                 self.unrouted.insert(link, UnroutedLink::Replies(address));

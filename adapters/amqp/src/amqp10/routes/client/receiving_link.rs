@@ -314,7 +314,7 @@ impl<'a> ReceivingLink<'a> {
             if is_event {
                 (converted.0.at_most_once, converted.0.redeliverable) = (false, true);
             }
-            let reply_to = intake.push(&mut self.source, tag, converted, |_| {});
+            let reply_to = intake.push(&mut self.source, tag, converted);
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, (reply_to, jms_kind))));
         }

@@ -21,7 +21,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
-use weida_bridge::message::body::{Body, Length};
 use weida_bridge::{
     AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Refusal,
     ReservedNames, RouteTableError, SinkHandle,
@@ -37,8 +36,7 @@ use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
 use crate::amqp10::config::listener::{EgressRoute, MAX_BUFFERED_BYTES};
 use crate::amqp10::routes::mapping::{
-    allow_long_subjects, describe, encode_before_body, encode_message, from_envelope,
-    must_not_resend,
+    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
 };
 use crate::amqp10::termini::StoredRow;
 
@@ -367,11 +365,6 @@ impl OutgoingAddress {
         let (DeliveryOwner::Route { id, key }, 1..) = (&message.owner, others) else {
             return Some(message);
         };
-        // A streamed body can be read only once.
-        if message.envelope.body.is_some() {
-            self.metrics.copies_dropped.inc_by(others as u64);
-            return Some(message);
-        }
         let delivery = taker.map(|_| Arc::new((*id, *key)));
         let missed = queue.subscribers.copy(&message, delivery.as_ref());
         self.metrics.copies_dropped.inc_by(missed as u64);
@@ -448,11 +441,9 @@ impl OutgoingAddress {
             }) => (!delivery_failed, *undeliverable_here),
             _ => (*disposition == DeliveryResult::Unsent, false),
         };
-        // A streamed body can be read only once, and a message that may be sent only once must not
-        // be processed twice.
-        let is_consumed = message.envelope.body.as_ref().is_some_and(Body::is_taken);
+        // A message that may be sent only once must not be processed twice.
         let is_at_most_once = must_not_resend(&self.config.route, &message.envelope);
-        if is_consumed || (is_at_most_once && !is_unprocessed) {
+        if is_at_most_once && !is_unprocessed {
             return self.fail(message, Outcome::Indeterminate, detail);
         }
         self.metrics.returned.inc();
@@ -575,11 +566,6 @@ impl OutgoingAddress {
         }
     }
 
-    /// Returns whether the route no longer waits for a message.
-    pub(crate) fn is_abandoned(&self, message: &UnsettledDelivery) -> bool {
-        matches!(message.owner, DeliveryOwner::Route { id, .. } if !self.completer.is_pending(id))
-    }
-
     /// Encodes a message. Returns `None` if it has expired.
     pub(crate) fn encode(delivery: &UnsettledDelivery, now: Instant) -> Option<Bytes> {
         Self::build_message(delivery, now)
@@ -601,32 +587,6 @@ impl OutgoingAddress {
             delivery.request = Some((Arc::clone(requests), correlation));
         }
         Some(encode_message(&request))
-    }
-
-    /// Encodes the sections before a streamed body, and returns them with the total size.
-    pub(crate) fn encode_stream_prefix(
-        delivery: &UnsettledDelivery,
-        body: &Body,
-        now: Instant,
-    ) -> Result<(Bytes, usize), (Outcome, &'static str)> {
-        // Many clients read only one data section, which starts with its length.
-        let Length::Exactly(bytes) = body.length() else {
-            return Err((
-                Outcome::Refused(Refusal::Unsupported),
-                "the body has no known length",
-            ));
-        };
-        let length = u32::try_from(bytes).map_err(|_| {
-            (
-                Outcome::Refused(Refusal::TooLarge),
-                "the body exceeds 4 GiB",
-            )
-        })?;
-        let message =
-            Self::build_message(delivery, now).ok_or((Outcome::Expired, "the message expired"))?;
-        let head = encode_before_body(message, length);
-        let total = head.len() + bytes;
-        Ok((head, total))
     }
 
     fn build_message(delivery: &UnsettledDelivery, now: Instant) -> Option<Message> {

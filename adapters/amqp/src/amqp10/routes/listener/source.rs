@@ -5,8 +5,6 @@
 //! credit before its backlog can fill the connection's buffer, so the client's other links
 //! continue.
 
-mod pipes;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,12 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::message::body::Streaming;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, Envelope, RouteTableError};
+use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, RouteTableError};
 use weida_bridge::{DropCause, Outcome, SessionRef, SourceHandle};
 
-use self::pipes::BodyPipes;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::config::listener::{Body, IngressRoute};
 use crate::amqp10::routes::intake::{Intake, Origin, decode};
@@ -47,11 +43,6 @@ impl IncomingAddress {
     ) -> Result<Self, RouteTableError> {
         let source = cx.source(&config.route.id)?;
         Ok(Self { config, source })
-    }
-
-    /// Returns the limits for streamed bodies, if the route accepts them.
-    pub(crate) fn streaming(&self) -> Option<&Streaming> {
-        self.source.streaming()
     }
 }
 
@@ -83,7 +74,6 @@ pub(crate) struct IncomingLinks {
     settled: VecDeque<Settlement>,
     acks: Vec<Ack>,
     next_tag: AckTag,
-    pipes: BodyPipes,
 }
 
 /// The messages of one link in one route.
@@ -116,7 +106,6 @@ impl IncomingLinks {
             settled: VecDeque::new(),
             acks: Vec::new(),
             next_tag: 0,
-            pipes: BodyPipes::default(),
         }
     }
 
@@ -128,7 +117,6 @@ impl IncomingLinks {
     /// Unregisters a link. Messages that their route has admitted are still delivered. The client
     /// remains responsible for the rest, unless it pre-settled them.
     pub(crate) fn detach(&mut self, link: LinkId) {
-        self.pipes.close(link);
         self.settled.retain(|settled| settled.link != link);
         let keys = self.entries.range((link, 0)..=(link, usize::MAX));
         for key in Vec::from_iter(keys.map(|(key, _)| *key)) {
@@ -146,7 +134,7 @@ impl IncomingLinks {
 
     /// Pushes a message to the route of its link.
     pub(crate) fn offer(&mut self, link: LinkId, delivery: Delivery, now: Instant) {
-        self.push((link, 0), delivery, now, |_| {});
+        self.push((link, 0), delivery, now);
     }
 
     /// Pushes a message from a link without a target address to the listener's `index`th route.
@@ -160,16 +148,10 @@ impl IncomingLinks {
         self.entries
             .entry((link, index))
             .or_insert_with(|| LinkSource::new(address));
-        self.push((link, index), delivery, now, |_| {});
+        self.push((link, index), delivery, now);
     }
 
-    fn push(
-        &mut self,
-        key: (LinkId, usize),
-        mut delivery: Delivery,
-        now: Instant,
-        finish: impl FnOnce(&mut Envelope),
-    ) {
+    fn push(&mut self, key: (LinkId, usize), mut delivery: Delivery, now: Instant) {
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
@@ -200,20 +182,18 @@ impl IncomingLinks {
                 reply: None,
             });
         }
-        let reply_to = intake.push(&mut entry.source, self.next_tag, converted, finish);
+        let reply_to = intake.push(&mut entry.source, self.next_tag, converted);
         entry.unsettled.insert(self.next_tag, (delivery, reply_to));
         self.next_tag += 1;
     }
 
-    /// Returns the bytes that no route has admitted. While a body is streaming, one more message is
-    /// not counted: it may wait behind that body, which needs open windows to finish.
+    /// Returns the bytes that no route has admitted.
     pub(crate) fn buffered_bytes(&self) -> usize {
         let sources = self.entries.values().map(|entry| &entry.source);
-        let backlog: usize = sources
+        sources
             .chain(&self.orphans)
             .map(SourceHandle::backlog_bytes)
-            .sum();
-        backlog.saturating_sub(self.pipes.allowance_bytes()) + self.pipes.bytes()
+            .sum()
     }
 
     /// Returns whether every message has been settled.
@@ -253,7 +233,7 @@ impl IncomingLinks {
     /// Hands new messages to their routes. Ready when there are [settled](Self::next_settled)
     /// messages or a backlog has changed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut has_changed = self.poll_orphans(cx) | self.pipes.poll_drained(cx);
+        let mut has_changed = self.poll_orphans(cx);
         for ((link, _), entry) in &mut self.entries {
             if entry.unsettled.is_empty() {
                 continue;

@@ -12,7 +12,7 @@
 use bytes::{Bytes, BytesMut};
 use weida_bridge::{Envelope, Headers, HeadersError};
 
-use crate::amqp10::codec::{BodyKind, Message, Section, Value, split_values};
+use crate::amqp10::codec::{Message, Section, Value, split_values};
 
 const BODY: &str = "amqp.body";
 /// The sender's content type, if the envelope's is [`ENCODED_CONTENT_TYPE`].
@@ -30,14 +30,17 @@ pub(super) fn read_body(
     let sections = &*message.body;
     let (payload, kind) = match sections {
         [] => return envelope.headers.push(BODY, "none"),
-        [Section::Data(bytes)] => (bytes.clone(), BodyKind::Data),
-        [Section::Value(Value::Binary(bytes), _)] if text_body => (bytes.clone(), BodyKind::Binary),
+        [Section::Data(bytes)] => {
+            envelope.payload = bytes.clone();
+            return Ok(());
+        }
+        [Section::Value(Value::Binary(bytes), _)] if text_body => (bytes.clone(), "binary"),
         [Section::Value(Value::String(text), encoded)] if text_body => {
             let start = encoded.len().saturating_sub(text.len());
-            (encoded.slice(start..), BodyKind::String)
+            (encoded.slice(start..), "string")
         }
-        [Section::Value(..), ..] => (join(sections), BodyKind::Value),
-        [Section::Sequence(_), ..] => (join(sections), BodyKind::Sequence),
+        [Section::Value(..), ..] => (join(sections), "value"),
+        [Section::Sequence(_), ..] => (join(sections), "sequence"),
         [Section::Data(_), ..] => {
             envelope.payload = join(sections);
             let sizes = sections
@@ -48,30 +51,12 @@ pub(super) fn read_body(
         }
     };
     envelope.payload = payload;
-    record_kind(envelope, kind)
-}
-
-/// Records the kind of a streamed body, in an envelope that was filled from the sections before it.
-pub(crate) fn set_streamed_kind(envelope: &mut Envelope, kind: BodyKind) {
-    envelope.headers.retain(|name, _| name != BODY);
-    // If the headers are at their limit, the body is forwarded as `data`.
-    let _: Result<(), HeadersError> = record_kind(envelope, kind);
-}
-
-fn record_kind(envelope: &mut Envelope, kind: BodyKind) -> Result<(), HeadersError> {
-    let name = match kind {
-        BodyKind::Data => return Ok(()),
-        BodyKind::String => "string",
-        BodyKind::Binary => "binary",
-        BodyKind::Value => "value",
-        BodyKind::Sequence => "sequence",
-    };
-    if kind.is_encoded()
+    if matches!(kind, "value" | "sequence")
         && let Some(original) = envelope.content_type.replace(ENCODED_CONTENT_TYPE.into())
     {
         envelope.headers.push(CONTENT_TYPE, original)?;
     }
-    envelope.headers.push(BODY, name)
+    envelope.headers.push(BODY, kind)
 }
 
 fn join(sections: &[Section]) -> Bytes {

@@ -4,7 +4,7 @@ use weida_bridge::message::envelope::DeadLetterInfo;
 
 use super::body::ENCODED_CONTENT_TYPE;
 use super::*;
-use crate::amqp10::codec::MessageHeader;
+use crate::amqp10::codec::{MessageHeader, Section};
 use crate::metrics::DroppedHeaders;
 
 fn text(text: &str) -> Value {
@@ -144,15 +144,6 @@ fn string_body_is_plain_text_unless_it_is_kept_encoded() {
     let (raw, _) = convert(&message, false);
     assert_eq!(raw.payload, encoded);
     assert_eq!(raw.content_type.as_deref(), Some(ENCODED_CONTENT_TYPE));
-}
-
-#[test]
-fn streamed_string_body_stays_a_string() {
-    let mut streamed = envelope(&[("amqp.body", "none")]);
-    set_streamed_kind(&mut streamed, BodyKind::String);
-    let encoded = [&encode_before_body(build(&streamed), 2)[..], b"hi"].concat();
-    let body = Message::decode(&encoded.into()).unwrap().body;
-    assert!(matches!(&*body, [Section::Value(value, _)] if *value == text("hi")));
 }
 
 #[test]

@@ -6,9 +6,7 @@ use super::{Connection, Event, LinkId};
 use crate::amqp10::codec::{
     Condition, DeliveryState, Disposition, ErrorBody, Flow, Performative, Role, Transfer,
 };
-use crate::amqp10::state::link::{
-    Delivery, DeliveryTag, Link, LinkError, SenderLink, TransferResult, is_terminal,
-};
+use crate::amqp10::state::link::{Delivery, DeliveryTag, Link, LinkError, SenderLink, is_terminal};
 use crate::amqp10::state::session::Session;
 
 impl Connection {
@@ -90,7 +88,7 @@ impl Connection {
             }
         };
         match result {
-            Ok(TransferResult::Pending) if transfer.aborted => {
+            Ok(None) if transfer.aborted => {
                 // The aborted delivery used credit, and will never be settled.
                 if let Some(session) = self.sessions.get_mut(&channel)
                     && let Some(Link::Receiver(incoming)) = session.links.get_mut(&handle)
@@ -99,15 +97,8 @@ impl Connection {
                     session.write_link_flow(handle, &mut self.out);
                 }
             }
-            Ok(TransferResult::Pending) => {}
-            Ok(TransferResult::LargeMessage) => self.events.push_back(Event::LargeMessage(link)),
-            Ok(TransferResult::Part(part, outcome)) => {
-                self.events.push_back(Event::Part(link, part));
-                if let Some((id, state)) = outcome {
-                    self.settle_id(link, id, false, state);
-                }
-            }
-            Ok(TransferResult::Complete(delivery)) => {
+            Ok(None) => {}
+            Ok(Some(delivery)) => {
                 self.events.push_back(Event::Delivered(link, delivery));
             }
             Err(LinkError(condition, description)) => {
@@ -167,10 +158,6 @@ impl Connection {
 
     /// Settles an incoming delivery with `state`, and replenishes the link's credit.
     pub fn settle(&mut self, link: LinkId, delivery: &Delivery, state: DeliveryState) {
-        self.settle_id(link, delivery.id, delivery.settled, state);
-    }
-
-    fn settle_id(&mut self, link: LinkId, id: u32, settled: bool, state: DeliveryState) {
         let Some(session) = self.sessions.get_mut(&link.channel) else {
             return;
         };
@@ -178,16 +165,25 @@ impl Connection {
         let Some(Link::Receiver(incoming)) = session.links.get_mut(&link.handle) else {
             return;
         };
-        if let Some(outcome) = incoming.deferred_outcome(id) {
-            *outcome = Some(state);
-            return;
-        }
         let needs_flow = incoming.release();
-        if !incoming.take_sender_settled(id) && !settled {
-            session.settle(id, state, &mut self.out);
+        if !delivery.settled {
+            session.settle(delivery.id, state, &mut self.out);
         }
         if needs_flow {
             session.write_link_flow(link.handle, &mut self.out);
+        }
+    }
+
+    /// Discards the content of messages on this link that exceed `bytes`. They are delivered empty,
+    /// and must be settled like any other.
+    ///
+    /// This is for links from a broker, so it also tolerates a broker that overdraws its credit.
+    pub fn discard_above(&mut self, link: LinkId, bytes: usize) {
+        if let Some(session) = self.sessions.get_mut(&link.channel)
+            && let Some(Link::Receiver(incoming)) = session.links.get_mut(&link.handle)
+        {
+            incoming.discard_threshold = bytes;
+            incoming.tolerates_overdraft = true;
         }
     }
 
