@@ -10,7 +10,6 @@
 //! [`RouteEnds::activate`]. Messages in the route are not touched.
 
 mod ack;
-mod breaker;
 mod counters;
 mod dedup;
 #[cfg(feature = "cluster")]
@@ -50,8 +49,8 @@ pub use self::forward::{DiscardedMessages, ForwardHandle, ForwardHeader, Forward
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
-    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, ReportSettings,
-    RequestSettings, RouteSettings, Unroutable,
+    DeadLetterTarget, DedupSettings, Ordering, Overflow, ReportSettings, RequestSettings,
+    RouteSettings, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
@@ -65,7 +64,7 @@ use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::resync::Resync;
 use crate::message::route_id::RouteId;
-use crate::metrics::{BreakerState, LatencyCounts, RouteState};
+use crate::metrics::{LatencyCounts, RouteState};
 
 /// How often [`Engine::finished`] checks the route.
 const FINISHED_POLL: Duration = Duration::from_millis(5);
@@ -516,12 +515,6 @@ impl Engine {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.lock().core.is_connected()
-    }
-
-    /// Returns the state of the circuit breaker, or `Closed` if the route has no breaker.
-    #[must_use]
-    pub fn breaker_state(&self) -> BreakerState {
-        self.lock().core.breaker_state()
     }
 
     /// Updates a cached filter, and returns whether it has changed.

@@ -169,8 +169,6 @@ metrics! {
     ROUTE_DIFFERENCE: Gauge "route_conservation_difference" ["route"]
         "Messages received but not accounted for; a persistent value other than 0 is a bug.";
     ROUTE_STATE: Gauge "route_state" ["route", "state"] "1 for the current state of the route.";
-    ROUTE_BREAKER_STATE: Gauge "route_breaker_state" ["route", "state"]
-        "1 for the current state of the route's circuit breaker.";
     ROUTE_TENANT: Gauge "route_tenant" ["route", "tenant"]
         "Always 1; the label identifies the route's tenant.";
     ROUTE_LATENCY: Histogram "route_latency_seconds" ["route"]
@@ -358,17 +356,6 @@ values! {
 }
 
 values! {
-    /// The state of a route's circuit breaker.
-    BreakerState:
-    /// It allows all attempts.
-    Closed = "closed",
-    /// It allows no attempts.
-    Open = "open",
-    /// It allows a few probes.
-    HalfOpen = "half_open",
-}
-
-values! {
     /// The reason why a delivery is retried.
     RetryCause:
     /// The attempt timed out.
@@ -451,7 +438,7 @@ mod tests {
              route_spooled_bytes(route) route_dead_letters(route) \
              route_dead_letters_removed_total(route) route_oldest_age_seconds(route) \
              route_lag(route) route_conservation_difference(route) route_state(route,state) \
-             route_breaker_state(route,state) route_tenant(route,tenant) \
+             route_tenant(route,tenant) \
              route_latency_seconds(route) route_attempt_seconds(route) \
              route_refused_total(route,cause) route_redials_total(route) \
              route_reports_lost_total(route,cause)"

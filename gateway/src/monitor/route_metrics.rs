@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use weida_bridge::Counters;
 use weida_bridge::adapter::LoopKind;
 use weida_bridge::metrics::{
-    self, BreakerState, Collector, CopyDropCause, DescriptorEncoder, Metric, RefusedCause,
-    ReportLossCause, RetryCause, RouteState,
+    self, Collector, CopyDropCause, DescriptorEncoder, Metric, RefusedCause, ReportLossCause,
+    RetryCause, RouteState,
 };
 
 use super::GatewayState;
@@ -178,11 +178,6 @@ impl RouteEncoder<'_> {
             let (current, _) = route.state(now);
             let read = |state: &RouteState| (state.as_str(), flag(*state == current));
             RouteState::ALL.iter().map(read).collect()
-        })?;
-        self.write_labelled(&metrics::ROUTE_BREAKER_STATE, |route, _| {
-            let current = route.engine().breaker_state();
-            let read = |state: &BreakerState| (state.as_str(), flag(*state == current));
-            BreakerState::ALL.iter().map(read).collect()
         })?;
         self.write_labelled(&metrics::ROUTE_TENANT, |route, _| {
             let tenant = route.config().route.tenant.as_deref();

@@ -165,27 +165,6 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
 }
 
 #[test]
-fn circuit_breaker_stays_open_across_a_reload_unless_its_settings_change() {
-    const QUOTA_EXCEEDED: u8 = 0x97;
-    let (gateway, socket) = with_route_keys("breaker = { failures = 1, open_for = '1h' }", "");
-    let mut broker = accept_mqtt(&socket);
-    let mut client = gateway.client("a");
-    client.publish();
-    ack_publish(&mut broker, "t", QUOTA_EXCEEDED);
-    wait_until(|| gateway.get("routes/out")["breaker"] == "open");
-
-    gateway.reload_with("name = 'out'", "name = 'out'\nmax_in_flight = 7");
-    let broker = accept_replacement(broker, &socket);
-    assert_eq!(gateway.get("routes/out")["breaker"], "open");
-
-    gateway.reload_with("failures = 1", "failures = 2");
-    let mut broker = accept_replacement(broker, &socket);
-    assert_eq!(gateway.get("routes/out")["breaker"], "closed");
-    ack_publish(&mut broker, "t", 0);
-    assert_eq!(client.receive(0x40).get(2).unwrap_or(&0), &0);
-}
-
-#[test]
 fn renamed_route_starts_when_its_predecessor_has_drained() {
     let (gateway, socket) = start_with_broker("drain_timeout = '1m'", "");
     // The reload replaces this connection.

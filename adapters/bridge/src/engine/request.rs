@@ -6,8 +6,8 @@
 //! timeout -> concurrency limit -> retry -> attempt timeout -> Attempt -> sink
 //! ```
 //!
-//! An [`Attempt`] reaches the sink through the route's queue, which applies the rate limit and the
-//! circuit breaker but does not retry.
+//! An [`Attempt`] reaches the sink through the route's queue, which applies the rate limit but
+//! does not retry.
 
 use std::future::poll_fn;
 use std::sync::Arc;

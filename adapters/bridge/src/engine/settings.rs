@@ -63,8 +63,6 @@ pub struct RouteSettings {
     pub rate: Option<Rate>,
     /// The rate limit that the route shares with its tenant's other routes.
     pub tenant_rate: Option<Arc<RateLimiter>>,
-    /// The circuit breaker.
-    pub breaker: Option<BreakerSettings>,
     /// Deduplication by an ID that the sender chose.
     pub dedup: Option<DedupSettings>,
     /// Report by exception, for the messages that have a [`sample`](crate::Envelope::sample).
@@ -101,7 +99,6 @@ impl Default for RouteSettings {
             max_attempts: 16,
             rate: None,
             tenant_rate: None,
-            breaker: None,
             dedup: None,
             report: None,
             pass_through: false,
@@ -177,17 +174,6 @@ pub enum DeadLetterTarget {
     Stop,
     /// Count the message as dropped and reject it to its source.
     Discard,
-}
-
-/// The settings of a circuit breaker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BreakerSettings {
-    /// Consecutive failures that open the breaker.
-    pub failures: u32,
-    /// How long it stays open.
-    pub open_for: Duration,
-    /// Successful probes that close it.
-    pub probes: u32,
 }
 
 /// The settings for deduplication.

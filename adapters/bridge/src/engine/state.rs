@@ -46,7 +46,6 @@ use self::report::Reports;
 use self::spool::Spool;
 pub use self::status::Status;
 use self::timers::{Outage, RouteClock};
-use super::breaker::CircuitBreaker;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::rate::RateLimiter;
@@ -132,7 +131,6 @@ pub(crate) struct RouteCore {
 
     rate: Option<RateLimiter>,
     permit: dispatch::Permit,
-    breaker: Option<CircuitBreaker>,
     dedup: Option<DedupCache>,
     reports: Reports,
     clock: RouteClock,
@@ -374,7 +372,6 @@ impl RouteCore {
             spool_locks: 0,
             rate: None,
             permit: dispatch::Permit::None,
-            breaker: None,
             dedup: None,
             reports: Reports::default(),
             clock: RouteClock::new(now),
@@ -405,9 +402,6 @@ impl RouteCore {
         if old.rate != new.rate {
             self.rate = new.rate.map(RateLimiter::new);
             self.permit = dispatch::Permit::None;
-        }
-        if old.breaker != new.breaker {
-            self.breaker = new.breaker.map(CircuitBreaker::new);
         }
         if old.dedup != new.dedup {
             self.dedup = new.dedup.clone().map(DedupCache::new);

@@ -639,25 +639,6 @@ async fn routes_of_a_tenant_share_its_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn breaker_opens_after_failures_and_closes_after_probes() {
-    let mut route = Route::new(|settings| {
-        settings.breaker = Some(BreakerSettings {
-            failures: 3,
-            open_for: SECOND * 10,
-            probes: 2,
-        });
-    });
-    for number in 1..=3 {
-        route.send(&number.to_string(), [number]);
-    }
-    route.complete_next(Outcome::Unavailable).await;
-    assert_eq!(route.engine.breaker_state(), BreakerState::Open);
-    assert!(route.take_within(SECOND * 9).await.is_empty());
-    assert_eq!(route.complete_next(Outcome::Accepted).await, [1, 2]);
-    assert_eq!(route.engine.breaker_state(), BreakerState::Closed);
-}
-
-#[tokio::test(start_paused = true)]
 async fn duplicate_is_suppressed_only_after_the_first_copy_was_delivered() {
     let mut route = Route::new(|settings| {
         settings.dedup = Some(DedupSettings {

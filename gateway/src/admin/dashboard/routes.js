@@ -166,7 +166,6 @@ function traffic(route, width, unit) {
         ["Store", route.spooled_bytes > 0 && fillLevel("store")],
         ["Dead-letter queue", fillLevel("dead_letters", route.name)],
       ].flatMap(([title, level]) => (level ? [[title, fullness(level)]] : [])),
-      ["Circuit breaker", humanize(route.breaker)],
       ["Reconnects", count(route.redials)],
       ["Delivery guarantee", route.delivery],
       ["Acknowledge on", humanize(route.ack_on)],

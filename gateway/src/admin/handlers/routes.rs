@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::metrics::{BreakerState, LATENCY_BUCKETS, LatencyCounts};
+use weida_bridge::metrics::{LATENCY_BUCKETS, LatencyCounts};
 
 use super::dead_letter::{ReplayQuery, replay_route};
 use super::dry_run::{TestMessage, TestResult};
@@ -89,8 +89,6 @@ pub(crate) struct RouteView {
     duplicates_possible: u64,
     /// Messages skipped because their ID was already seen.
     duplicates_suppressed: u64,
-    /// Circuit breaker state: `closed`, `open` or `half_open`.
-    breaker: String,
     /// Number of reconnects to the weida peer.
     redials: u64,
     /// Per-subscriber copies of published messages that were dropped, for the most affected topics.
@@ -152,7 +150,6 @@ impl RouteView {
             ack_on: route.ack_on.to_string(),
             state: "disabled".to_owned(),
             loss: route.losses.iter().map(ToString::to_string).collect(),
-            breaker: BreakerState::Closed.as_str().to_owned(),
             ..Self::default()
         }
     }
@@ -201,7 +198,6 @@ impl RouteView {
             indeterminate: counters.indeterminate,
             duplicates_possible: counters.duplicates_possible,
             duplicates_suppressed: counters.duplicates_suppressed,
-            breaker: route.engine().breaker_state().as_str().to_owned(),
             redials: stats.reconnects(),
             copies_dropped: copies_dropped(route),
             oldest_age_seconds: route.oldest_age(now).as_secs_f64(),

@@ -372,7 +372,7 @@ impl RouteDraft {
         if self.sink.completes_immediately && self.on_unroutable() == Unroutable::Filter {
             let reason = "the destination takes or drops every message at once";
             warn_unused_keys(&["buffer", "retry", "timeout", "max_in_flight"], reason);
-            warn_unused_keys(&["attempt_timeout", "circuit_breaker"], reason);
+            warn_unused_keys(&["attempt_timeout"], reason);
             match self.overflow() {
                 Overflow::DropNewest | Overflow::Spill => {}
                 Overflow::DropOldest if self.lacks_backpressure() => {}

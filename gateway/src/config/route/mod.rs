@@ -24,22 +24,18 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{
-    BreakerSettings, DedupSettings, Ordering, Overflow, Rate, ReportSettings, RequestSettings,
-    RouteSettings,
+    DedupSettings, Overflow, Rate, ReportSettings, RequestSettings, RouteSettings,
 };
 use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
 pub use self::table::{
-    Buffer, CircuitBreaker, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions,
-    DeadLetterTo, Dedup, EndTarget, HeaderChanges, Protobuf, RateLimit, Report, Retry,
-    RouteOptions,
+    Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
+    EndTarget, HeaderChanges, Protobuf, RateLimit, Report, Retry, RouteOptions,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
-/// Number of successful attempts that close a circuit breaker.
-const BREAKER_PROBES: u32 = 3;
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
@@ -303,11 +299,6 @@ impl RouteConfig {
                     burst => burst,
                 };
                 Rate { per_second, burst }
-            }),
-            breaker: options.circuit_breaker.map(|breaker| BreakerSettings {
-                failures: breaker.failures.as_u32(),
-                open_for: breaker.open_for.get(),
-                probes: BREAKER_PROBES,
             }),
             dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
                 window: dedup.window.get(),

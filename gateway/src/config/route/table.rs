@@ -103,8 +103,6 @@ pub struct RouteOptions {
     pub attempt_timeout: Option<Time<1, HOUR>>,
     /// The delays between retries.
     pub retry: Retry,
-    /// Pauses delivery to a destination that keeps failing.
-    pub circuit_breaker: Option<CircuitBreaker>,
     /// Maximum number of routes, in any gateway, that a message may have passed through before this
     /// one.
     #[default(Count::new(8))]
@@ -191,18 +189,6 @@ pub struct RateLimit {
     /// Maximum number of messages that may be sent at once after an idle period. The default is a
     /// tenth of `per_second`.
     pub burst: Option<Count<0, 100_000_000>>,
-}
-
-/// A route's circuit breaker. While it is open, messages wait and their `timeout` is suspended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
-#[serde(default)]
-pub struct CircuitBreaker {
-    /// Number of consecutive failures that open the circuit breaker.
-    #[default(Count::new(20))]
-    pub failures: Count<1, 1_000_000>,
-    /// How long the circuit breaker stays open.
-    #[default(Time::new(5000))]
-    pub open_for: Time<1, HOUR>,
 }
 
 /// A route's deduplication.

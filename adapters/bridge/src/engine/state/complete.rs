@@ -188,9 +188,6 @@ impl RouteCore {
             return;
         };
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
-        if self.breaker.is_some() {
-            self.record_in_breaker(index, class, now);
-        }
         let entry = &mut self.entries[index];
         self.attempt_time.record(entry.sent_at.unwrap_or(now), now);
         entry.attempts += u32::from(!matches!(
@@ -228,23 +225,6 @@ impl RouteCore {
         }
         if !self.keys.states.is_empty() {
             self.refresh_key(key, now);
-        }
-    }
-
-    fn record_in_breaker(&mut self, index: usize, class: OutcomeClass, now: Instant) {
-        let failed = match class {
-            // One bad message must not keep the breaker open.
-            OutcomeClass::Uncertain if self.is_lone_failure(index) => return,
-            OutcomeClass::Unavailable | OutcomeClass::Indeterminate | OutcomeClass::Uncertain => {
-                true
-            }
-            OutcomeClass::Delivered
-            | OutcomeClass::Removed
-            | OutcomeClass::NoSubscriber
-            | OutcomeClass::Rejected(_) => false,
-        };
-        if let Some(breaker) = &mut self.breaker {
-            breaker.record(failed, now);
         }
     }
 

@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::complete::SUSPECT_AFTER;
 use super::{Phase, RouteCore, State};
-use crate::engine::breaker::CircuitBreaker;
 use crate::engine::sink::{Delivery, DeliveryId};
 use crate::message::outcome::Outcome;
 
@@ -132,9 +131,7 @@ impl RouteCore {
     }
 
     fn may_send(&self) -> bool {
-        let breaker = self.breaker.as_ref();
-        let limit = breaker.map_or(usize::MAX, CircuitBreaker::limit);
-        self.in_flight - self.exempt_count < self.settings.max_in_flight.max(1).min(limit)
+        self.in_flight - self.exempt_count < self.settings.max_in_flight.max(1)
             && self.handover.is_none()
             && !self.isolating
             && !self.halted

@@ -121,18 +121,6 @@ impl RouteCore {
         }
     }
 
-    /// Returns whether another uncertain failure of a message says nothing about the destination,
-    /// because other messages have succeeded or have yet to be tried.
-    pub(super) fn is_lone_failure(&self, index: usize) -> bool {
-        let (entry, states) = (&self.entries[index], &self.keys.states);
-        let wait = states.get(&entry.key).and_then(|state| state.wait.as_ref());
-        let is_untried = |(_, key): &(u64, u64)| states.get(key).is_some_and(|s| s.wait.is_none());
-        entry.has_failed_uncertainly
-            && (wait.is_some_and(|wait| self.evidence.singles_out(wait))
-                || !self.ready.is_empty()
-                || self.keys.runnable.iter().any(is_untried))
-    }
-
     /// Records an uncertain failure. If it shows that the message or its key is at fault, returns the
     /// reason for the dead letter.
     pub(super) fn find_fault(

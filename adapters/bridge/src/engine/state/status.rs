@@ -8,9 +8,8 @@ use super::keys::WaitCause;
 use super::timers::SINK_IDLE;
 use super::{RouteCore, State};
 use crate::engine::ConnectionState;
-use crate::engine::breaker::CircuitBreaker;
 use crate::message::outcome::Reason;
-use crate::metrics::{BreakerState, RouteState};
+use crate::metrics::RouteState;
 
 /// How long a route counts as flowing after its last message, and as failing after a failure.
 const RECENT: Duration = Duration::from_secs(10);
@@ -81,12 +80,6 @@ impl RouteCore {
         let waits = self.keys.states.values();
         let waits = waits.filter_map(|key| key.wait.as_ref());
         let newest = waits.clone().max_by_key(|wait| wait.failed_at);
-        if self.breaker_state() != BreakerState::Closed {
-            let cause = newest.map(|wait| format!(": {}", wait.reason));
-            let cause = cause.unwrap_or_default();
-            let reason = format!("the circuit breaker is open after repeated failures{cause}");
-            return Status::new(Retrying, reason, oldest);
-        }
         if let Some((failed_at, reason)) = self.current_failure(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
             if newer.is_none() || now < *failed_at + RECENT {
@@ -147,10 +140,5 @@ impl RouteCore {
 
     pub(crate) fn blocked_sources(&self) -> usize {
         self.blocked.len()
-    }
-
-    pub(crate) fn breaker_state(&self) -> BreakerState {
-        let breaker = self.breaker.as_ref();
-        breaker.map_or(BreakerState::Closed, CircuitBreaker::state)
     }
 }

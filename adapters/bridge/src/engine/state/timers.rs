@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Entry, Phase, RouteCore, Source, State};
-use crate::engine::breaker::CircuitBreaker;
 use crate::engine::settings::Overflow;
 use crate::message::outcome::{DropCause, Outcome};
 
@@ -93,7 +92,6 @@ impl RouteCore {
             self.next_tick,
             self.keys.timers.first().map(|(at, _)| *at),
             self.permit.wait_until(now),
-            self.breaker.as_ref().and_then(CircuitBreaker::poll_timeout),
             self.reports.held.first_key_value().map(|((at, _), _)| *at),
             self.spool.retry_at,
             self.dead_letters_retry_at,
@@ -107,9 +105,6 @@ impl RouteCore {
             && at <= now
         {
             self.refresh_key(key, now);
-        }
-        if let Some(breaker) = &mut self.breaker {
-            breaker.handle_timeout(now);
         }
         self.release_reports(Some(now), now);
         self.spool.retry_at.take_if(|at| *at <= now);
@@ -159,11 +154,8 @@ impl RouteCore {
         }
         let from = std::mem::replace(&mut self.clock.updated_at, now);
         if self.settings.timeout.is_some() && self.is_connected() && !self.halted {
-            let breaker = self.breaker.as_ref();
-            if breaker.is_none_or(|breaker| breaker.limit() == usize::MAX) {
-                let until = now.min(self.clock.active_at + SINK_IDLE);
-                self.clock.elapsed += until.saturating_duration_since(from);
-            }
+            let until = now.min(self.clock.active_at + SINK_IDLE);
+            self.clock.elapsed += until.saturating_duration_since(from);
         }
     }
 

@@ -178,23 +178,6 @@ async fn bad_message_is_rejected_to_a_source_that_keeps_dead_letters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bad_message_does_not_keep_the_breaker_open() {
-    let mut flow = Flow::new(10, |settings| {
-        settings.breaker = Some(BreakerSettings {
-            failures: 1,
-            open_for: SECOND,
-            probes: 1,
-        });
-    });
-    flow.publish("bad", [1]);
-    flow.run(SECOND * 10, failing(|number| number == 1)).await;
-    assert!(flow.requests <= 10);
-    flow.publish("a", 2..=4);
-    flow.run(SECOND * 5, failing(|number| number == 1)).await;
-    assert_eq!(flow.arrived, [2, 3, 4]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn key_is_at_fault_after_ten_minutes_in_which_others_succeeded() {
     let mut flow = Flow::new(10, |_| {});
     flow.publish("gone", 1..=3);

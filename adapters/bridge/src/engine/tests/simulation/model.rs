@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use crate::engine::state::{PendingMessage, RouteCore, SinkState, SourceId, SourceOptions};
 use crate::engine::store::{StoreEvent, StoreRequest};
 use crate::engine::{
-    BreakerSettings, ConnectionState, DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings,
-    Rows, SpoolContents, SpoolRow, StoreUnavailable, Unroutable,
+    ConnectionState, DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings, Rows,
+    SpoolContents, SpoolRow, StoreUnavailable, Unroutable,
 };
 use crate::{AckAction, Delivery, DropCause, Envelope, Outcome, Refusal, Topic, WEIDA};
 
@@ -177,11 +177,6 @@ fn random_settings(random: &mut StdRng) -> RouteSettings {
         rate: random.random_bool(0.2).then_some(Rate {
             per_second: 50,
             burst: 3,
-        }),
-        breaker: random.random_bool(0.1).then_some(BreakerSettings {
-            failures: 20,
-            open_for: Duration::from_secs(1),
-            probes: 2,
         }),
         ..RouteSettings::default()
     }
