@@ -18,7 +18,7 @@
 //! | --- | --- |
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
-//! | [`storage`] | Spools, dead letters and history, and the log that holds them |
+//! | [`storage`] | Spools and dead letters, and the log that holds them |
 //! | [`route`] | The running routes: their rules, taps, replays and moves |
 //! | [`monitor`] | The observable state of the process: rates, alarms, events and readiness |
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |

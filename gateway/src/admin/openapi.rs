@@ -43,7 +43,6 @@ use super::shards::Scope;
         routes::test,
         publish::publish,
         tap::tap,
-        dead_letter::replay_route,
         dead_letter::list,
         dead_letter::get,
         dead_letter::discard,

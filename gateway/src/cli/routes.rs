@@ -42,14 +42,6 @@ enum Command {
     /// Show how a route would handle a message, or run a file of tests. Nothing is sent, and no
     /// gateway has to run.
     Test(route_test::Arguments),
-    /// Resend recently delivered messages that are still within `store.replay_window`.
-    Replay {
-        /// Route name.
-        name: String,
-        /// How far back to replay, for example `5m`.
-        #[arg(long, value_name = "TIME")]
-        since: String,
-    },
     /// Inspect, replay or discard dead letters.
     #[command(subcommand)]
     Dead(dead_letter::Command),
@@ -76,16 +68,6 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             .total(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
         Command::Test(test) => route_test::run_online(&client, test),
-        Command::Replay { name, since } => {
-            let path = format!(
-                "{}?since={}",
-                route_path(name, ":replay"),
-                percent_encode(since)
-            );
-            client
-                .total(Method::Post(""), &path)
-                .map(|result| terminal::out(dead_letter::summary(&result, "replay")))
-        }
         Command::Dead(command) => dead_letter::run(&client, command),
     }
 }

@@ -24,10 +24,9 @@ const LOST_BANS: &str =
     "only the bans of the backup apply; add later ones again, which the audit log lists";
 
 /// The tables that `status` lists: their names in JSON and text, and their keys' first byte.
-const TABLES: [(&str, &str, u8); 7] = [
+const TABLES: [(&str, &str, u8); 6] = [
     ("spooled", "spooled messages", b'P'),
     ("dead_letters", "dead letters", b'D'),
-    ("history", "replay history", b'H'),
     ("sessions", "sessions", b'S'),
     ("session_messages", "session messages", b'Q'),
     ("retained", "retained messages", b'R'),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::config::{
     Context, Count, Diagnostics, FilePath, GIB, HOUR, IdentitySettings, MIB, SECOND, Section, Size,
-    Time, TrustEntry, YEAR, files,
+    Time, TrustEntry, files,
 };
 use weida_bridge::report;
 use weida_net::check;
@@ -165,9 +165,6 @@ pub(super) struct StoreTable {
     /// The free disk space below which the store stops growing.
     #[default(Size::new(512 * MIB))]
     min_free_disk: Size<0, { 1024 * GIB }>,
-    /// How long routes keep delivered messages for `routes replay`. Fan-out routes keep none.
-    #[default(Time::new(0))]
-    replay_window: Time<0, YEAR>,
     /// `log` is a folder of checksummed files. `memory` is lost when the process exits.
     engine: StoreEngine,
     /// The folder, relative to `data_dir`. The default is `store`.
@@ -192,8 +189,6 @@ pub struct StoreSettings {
     pub max_bytes: u64,
     /// The free disk space below which writes that grow the store fail.
     pub min_free_disk: u64,
-    /// How long routes keep delivered messages.
-    pub replay_window: Duration,
     /// Whether the store is a copy of a cluster's log. Damage then makes it fail as a whole, so
     /// that it is rebuilt and the loss is not replicated.
     pub is_copy: bool,
@@ -238,6 +233,5 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         group_max_delay: GROUP_MAX_DELAY,
         max_bytes: table.max_bytes.as_u64(),
         min_free_disk: table.min_free_disk.as_u64(),
-        replay_window: table.replay_window.get(),
     }
 }

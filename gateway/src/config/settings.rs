@@ -26,7 +26,6 @@ const RESTART_KEYS: &[&str] = &[
     "store.engine",
     "store.min_free_disk",
     "store.path",
-    "store.replay_window",
     "store.sync",
     "cluster.",
     "admin.bind",

@@ -36,8 +36,7 @@ pub(crate) struct FillLevel {
     /// The shard, in a cluster with several.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shard: Option<usize>,
-    /// Bytes in use, without the replay history, which gives way to other data. For durable
-    /// subscriptions, those of the fullest one.
+    /// Bytes in use. For durable subscriptions, those of the fullest one.
     bytes: u64,
     /// The configured limit for `bytes`.
     pub(super) max_bytes: u64,
@@ -75,9 +74,9 @@ impl FillLevel {
         self
     }
 
-    fn of_store(space: StoreSpace, history_bytes: u64) -> Self {
-        let bytes = space.bytes.saturating_sub(history_bytes);
-        let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
+    fn of_store(space: StoreSpace) -> Self {
+        let bytes = space.bytes;
+        let on_disk = bytes.saturating_add(space.available_disk_bytes);
         let level = Self::new("store", "store", "store.max_bytes", bytes, space.max_bytes);
         level.with_limit("store.min_free_disk", bytes, on_disk)
     }
@@ -193,8 +192,7 @@ impl GatewayState {
         let Some(persistence) = registry.as_ref().and_then(|routes| routes.persistence()) else {
             return Vec::new();
         };
-        let of_store = |space| FillLevel::of_store(space, persistence.history_bytes());
-        let mut levels = Vec::from_iter(persistence.store().space().map(of_store));
+        let mut levels = Vec::from_iter(persistence.store().space().map(FillLevel::of_store));
         for (tenant, (bytes, max)) in persistence.quota_usage() {
             let level = FillLevel::new("tenant_store", tenant, "store_bytes", bytes, max);
             levels.push(level);
@@ -307,19 +305,18 @@ mod tests {
     }
 
     #[test]
-    fn store_is_limited_by_its_disk_but_not_by_its_history() {
-        let level = |available_disk_bytes, history_bytes| {
+    fn store_is_limited_by_its_disk() {
+        let level = |available_disk_bytes| {
             let space = StoreSpace {
                 bytes: 90 * MIB,
                 max_bytes: GIB,
                 available_disk_bytes,
             };
-            FillLevel::of_store(space, history_bytes).to_string()
+            FillLevel::of_store(space).to_string()
         };
         let of_disk = "90% full (90.0 MiB of 1.0 GiB; limited by `store.min_free_disk`)";
-        assert_eq!(level(10 * MIB, 0), of_disk);
-        assert!(level(0, 81 * MIB).starts_with("10% full (9.0 MiB"));
-        assert!(level(GIB, 0).contains("`store.max_bytes`"));
+        assert_eq!(level(10 * MIB), of_disk);
+        assert!(level(GIB).contains("`store.max_bytes`"));
     }
 
     #[test]

@@ -85,14 +85,6 @@ impl Resources {
             })
         });
         let mut prepared = prepared.await.map_err(fatal)??;
-        if let Some(persistence) = &persistence
-            && let Err(error) = persistence.prune_histories().await
-        {
-            warn!(
-                code = "RTE013", err = %error,
-                "failed to delete the replay history of removed routes"
-            );
-        }
         let mut stored_addresses = BrokerAddresses::new();
         if let Some(store) = &store {
             stored_addresses = addresses::load(&**store).await;

@@ -112,9 +112,8 @@ impl RouteShared {
 
     /// Returns whether the route has stopped, has nothing in the store, and is not part of a move.
     fn is_unused(&self) -> bool {
-        let is_needed = |storage: &RouteStorage| {
-            storage.has_delivered_rows() || storage.records().is_moving(self.spool_name.as_str())
-        };
+        let is_needed =
+            |storage: &RouteStorage| storage.records().is_moving(self.spool_name.as_str());
         self.is_stopped()
             && self.engine.has_ended()
             && !self.storage.as_deref().is_some_and(is_needed)
@@ -145,7 +144,7 @@ impl RouteShared {
         let maintenance = async {
             let Some(storage) = &self.storage else { return };
             let moves = close_routes.run_until_cancelled(self.run_moves(storage));
-            tokio::join!(storage.clean_history(), self.run_replays(storage), moves);
+            tokio::join!(self.run_replays(storage), moves);
         };
         let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
         let run = async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance) };
@@ -266,7 +265,6 @@ impl RouteHandle {
         };
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
-        settings.keep_history = storage.is_some_and(RouteStorage::has_history);
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
             (End::Source, config.source.initial_status),
@@ -477,34 +475,22 @@ impl RouteHandle {
             }
             by_readers.entry(readers).or_default().push(number);
         }
-        let start = |(readers, numbers): (Vec<usize>, Vec<u64>)| {
-            let options = &self.config.options;
+        let options = &self.config.options;
+        let has_condition = options.when.is_some() || options.split.is_some();
+        let mut queued = 0;
+        for (readers, numbers) in by_readers {
+            let count = numbers.len();
             let targets = readers.iter().map(|&index| all[index].ends.clone());
-            self.start_replay(
-                numbers.len(),
-                Replay::DeadLetters {
-                    numbers,
-                    routes: targets.collect(),
-                    applies_when: readers.is_empty()
-                        && (options.when.is_some() || options.split.is_some()),
-                },
-            )
-        };
-        by_readers.into_iter().map(start).sum()
-    }
-
-    /// Sends the messages delivered in the last `period` again, and returns how many there are.
-    pub(crate) async fn replay_since(&self, period: Duration) -> usize {
-        let Some(storage) = self.storage() else {
-            return 0;
-        };
-        let numbers = storage.delivered_within(period).await;
-        self.start_replay(numbers.len(), Replay::History(numbers))
-    }
-
-    fn start_replay(&self, count: usize, replay: Replay) -> usize {
-        let is_started = count > 0 && self.shared.replays.0.try_send(replay).is_ok();
-        if is_started { count } else { 0 }
+            let replay = Replay {
+                numbers,
+                routes: targets.collect(),
+                applies_when: readers.is_empty() && has_condition,
+            };
+            if self.shared.replays.0.try_send(replay).is_ok() {
+                queued += count;
+            }
+        }
+        queued
     }
 
     /// Returns the maximum number of messages that the route holds in memory.

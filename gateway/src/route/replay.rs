@@ -1,4 +1,4 @@
-//! Sends dead letters and delivered messages through a route again.
+//! Sends dead letters through a route again.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
@@ -6,25 +6,22 @@ use std::task::Poll;
 
 use tokio::time::Instant;
 use weida_bridge::engine::RouteEnds;
-use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
+use weida_bridge::{Envelope, Outcome, SourceHandle};
 
 use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
 /// Maximum number of replayed messages in the route at once.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// The stored messages to send again, by number.
+/// The dead letters to send again, by number.
 #[derive(Debug)]
-pub(super) enum Replay {
-    DeadLetters {
-        numbers: Vec<u64>,
-        /// If this is not empty, the messages are sent through each of these routes instead of
-        /// their own.
-        routes: Vec<RouteEnds>,
-        /// Whether the route's own `when` decides on the messages.
-        applies_when: bool,
-    },
-    History(Vec<u64>),
+pub(super) struct Replay {
+    pub(super) numbers: Vec<u64>,
+    /// If this is not empty, the messages are sent through each of these routes instead of their
+    /// own.
+    pub(super) routes: Vec<RouteEnds>,
+    /// Whether the route's own `when` decides on the messages.
+    pub(super) applies_when: bool,
 }
 
 impl Replay {
@@ -33,41 +30,29 @@ impl Replay {
     /// A dead letter is removed once every route that does not filter it out has delivered it or
     /// dead-lettered it again, or if its own route's `when` now excludes it.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
-        let (Self::DeadLetters { numbers, .. } | Self::History(numbers)) = &self;
-        let sources = match &self {
-            Self::DeadLetters { routes, .. } if !routes.is_empty() => {
-                let source = |route: &RouteEnds| match route.engine().id() == ends.engine().id() {
-                    true => route.replay_source(),
-                    false => route.source(),
-                };
-                routes.iter().map(source).collect()
+        let source = |route: &RouteEnds| {
+            if route.engine().id() == ends.engine().id() {
+                route.replay_source()
+            } else {
+                route.source()
             }
-            Self::DeadLetters { .. } | Self::History(_) => {
-                vec![ends.replay_source()]
-            }
+        };
+        let sources = if self.routes.is_empty() {
+            vec![ends.replay_source()]
+        } else {
+            self.routes.iter().map(source).collect()
         };
         let mut window = ReplayWindow {
             dead_letters: storage.dead_letters(),
             sources,
+            applies_when: self.applies_when,
             in_flight: HashMap::new(),
         };
-        for &number in numbers {
-            let envelope = match &self {
-                Self::DeadLetters { applies_when, .. } => {
-                    window
-                        .take_dead_letter(storage, number, *applies_when)
-                        .await
-                }
-                Self::History(_) => storage.read_delivered(number).await,
-            };
-            let Some(mut envelope) = envelope else {
+        for number in self.numbers {
+            let Some(mut envelope) = window.take_dead_letter(storage, number).await else {
                 continue;
             };
             envelope.pin_arrival();
-            if matches!(self, Self::History(_)) {
-                // A destination that deduplicates by ID would drop the message otherwise.
-                envelope.id = MessageId::next_replay();
-            }
             envelope.received_at = Instant::now();
             envelope.expires_at = None;
             for source in &mut window.sources {
@@ -82,6 +67,7 @@ impl Replay {
 struct ReplayWindow<'a> {
     dead_letters: &'a DeadLetterQueue,
     sources: Vec<SourceHandle>,
+    applies_when: bool,
     /// The dead letters being replayed. Their rows remain until every route has reported an
     /// outcome.
     in_flight: HashMap<u64, ReplayedDeadLetter>,
@@ -95,24 +81,16 @@ struct ReplayedDeadLetter {
     is_handled: bool,
     /// Whether any route reported an outcome other than delivered, dead-lettered or filtered.
     has_failed: bool,
-    /// Whether the replay evaluates the route's `when` for this message.
-    awaits_when: bool,
 }
 
 impl ReplayWindow<'_> {
-    async fn take_dead_letter(
-        &mut self,
-        storage: &RouteStorage,
-        number: u64,
-        applies_when: bool,
-    ) -> Option<Envelope> {
+    async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
         let envelope = storage.read_dead_letter(number).await?;
         let dead_letter = ReplayedDeadLetter {
             usage: self.dead_letters.unindex(number)?,
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,
-            awaits_when: applies_when,
         };
         self.in_flight.insert(number, dead_letter);
         Some(envelope)
@@ -141,7 +119,7 @@ impl ReplayWindow<'_> {
                 let is_dead_lettered = matches!(ack.outcome, Outcome::DeadLettered(_));
                 let is_handled = ack.outcome.reached().is_some()
                     || is_dead_lettered
-                    || dead_letter.awaits_when && ack.outcome == Outcome::Filtered;
+                    || self.applies_when && ack.outcome == Outcome::Filtered;
                 let is_filtered =
                     ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
                 dead_letter.is_handled |= is_handled;

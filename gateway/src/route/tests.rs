@@ -1,4 +1,4 @@
-//! Tests of spools, dead letters and histories, through a route's handles.
+//! Tests of spools and dead letters, through a route's handles.
 
 mod expressions;
 mod moves;
@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, GatewaySettings,
     GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
-use weida_bridge::store::MemoryStore;
 use weida_bridge::{Adapter, ComponentContext};
 use weida_bridge::{
     ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
@@ -331,48 +330,6 @@ async fn full_dead_letter_queue_follows_on_full() {
         assert_eq!(route.dead_letters().await, dead_letters, "{keys}");
         assert_eq!(route.unacknowledged().await, unacknowledged, "{keys}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn history_is_evicted_for_a_spool_when_the_store_is_full() {
-    let store = Arc::new(MemoryStore::new(u64::MAX, 10_000));
-    let persistence = Persistence::load(store, CancellationToken::new())
-        .await
-        .unwrap();
-    let persistence = persistence.with_replay_window(SECOND * 3600);
-    let mut delivering = TestRoute::new(&persistence, "delivering", "");
-    delivering.send("t", 1..=8).await;
-    delivering.complete_all(Outcome::Receipt).await;
-    let history = delivering.handle.storage().unwrap();
-    assert_eq!(history.delivered_within(SECOND * 3600).await.len(), 8);
-
-    let mut spilling = TestRoute::new(&persistence, "spilling", SPILL);
-    spilling.send("t", 1..=5).await;
-    sleep(SECOND * 5).await;
-    assert_eq!(spilling.unacknowledged().await, 0);
-    assert!(history.delivered_within(SECOND * 3600).await.len() <= 4);
-    assert_eq!(
-        spilling.complete_all(Outcome::Receipt).await,
-        [1, 2, 3, 4, 5]
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn delivered_messages_can_be_replayed_within_the_window() {
-    let disk = FaultyStore::new();
-    let mut route = TestRoute::new(
-        &open_persistence(&disk)
-            .await
-            .with_replay_window(SECOND * 60),
-        "r",
-        "",
-    );
-    route.send("t", 1..=2).await;
-    route.complete_all(Outcome::Receipt).await;
-    assert_eq!(route.handle.replay_since(SECOND * 30).await, 2);
-    assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2]);
-    sleep(SECOND * 70).await;
-    assert_eq!(disk.rows(b'H').await, 0);
 }
 
 #[tokio::test]

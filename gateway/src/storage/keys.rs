@@ -3,7 +3,6 @@
 //! ```text
 //! P H(route) seq u64              spooled message
 //! D H(route) seq u64              dead letter
-//! H H(route) time+counter u64     delivered message (replay history)
 //! L H(route) 0 u64                what identifies a route after a rename
 //! Y H(queue) id u64               durable subscription of a queue
 //! X original key                  unreadable row (quarantine)
@@ -25,8 +24,6 @@ pub(crate) enum Table {
     Spool = b'P',
     /// Dead letters.
     DeadLetter = b'D',
-    /// Recently delivered messages.
-    History = b'H',
     /// The records of routes.
     Route = b'L',
     /// The durable subscriptions of queues.
@@ -86,7 +83,7 @@ mod tests {
     #[test]
     fn keys_are_ordered_by_number() {
         let route = route_hash("in");
-        for table in [Table::Spool, Table::DeadLetter, Table::History] {
+        for table in [Table::Spool, Table::DeadLetter] {
             let (low, high) = (table.key(route, 255), table.key(route, 256));
             assert!(low < high && table.range(route, 0, 256).contains(&low));
             assert!(!table.range(route, 0, 256).contains(&high));

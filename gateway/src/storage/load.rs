@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,9 +14,8 @@ use weida_bridge::{RouteId, Store, StoreError};
 
 use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
-use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
-use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
+use super::quota::{QuotaMember, TenantQuota};
 use super::renames::{RouteRecords, route_name};
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
@@ -30,20 +28,13 @@ const PAGE_ROWS: usize = 32;
 /// How many bytes at the start of each spool are read at startup.
 const SAMPLE_BYTES: usize = 1 << 20;
 
-/// Maximum number of obsolete history rows deleted in one batch.
-const DELETE_BATCH_ROWS: usize = 4096;
-
-/// The store together with the spools, dead letters and histories of all routes.
+/// The store together with the spools and dead letters of all routes.
 #[derive(Debug)]
 pub struct Persistence {
     store: Arc<dyn Store>,
     clock: StoreClock,
     is_durable: bool,
     store_failed: CancellationToken,
-    /// Records when the store last rejected a write of any route.
-    shortage: Arc<SpaceShortage>,
-    /// How long delivered messages are retained. `None` disables the history.
-    replay_window: Option<Duration>,
     /// The quotas by tenant name.
     quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
     routes: Mutex<RouteData>,
@@ -58,9 +49,7 @@ struct RouteData {
     /// or has messages, so a route that one reload removes and another adds again finds them.
     spools: HashMap<RouteHash, Arc<Spool>>,
     dead_letters: HashMap<RouteHash, Arc<DeadLetterQueue>>,
-    histories: HashMap<RouteHash, Arc<ReplayHistory>>,
-    /// One handle per route, shared by its spool, dead letters and history, so that all see a
-    /// failed write.
+    /// One handle per route, shared by its spool and dead letters, so that both see a failed write.
     stores: HashMap<RouteHash, Arc<ScopedStore>>,
     quotas: HashMap<RouteHash, Arc<TenantQuota>>,
 }
@@ -118,8 +107,6 @@ impl Persistence {
             store,
             is_durable: true,
             store_failed: failed,
-            shortage: Arc::default(),
-            replay_window: None,
             quotas: HashMap::new(),
             routes: Mutex::new(RouteData {
                 recovered,
@@ -136,13 +123,6 @@ impl Persistence {
         &self.store
     }
 
-    /// Returns the size of all replay histories, in bytes.
-    pub(crate) fn history_bytes(&self) -> u64 {
-        let routes = self.routes.lock();
-        let histories = routes.histories.values();
-        histories.map(|history| history.stored_bytes()).sum()
-    }
-
     /// Returns the [usage](TenantQuota::usage) of each tenant's quota, sorted by tenant.
     pub(crate) fn quota_usage(&self) -> BTreeMap<&str, (u64, u64)> {
         let quotas = self.quotas.iter();
@@ -152,13 +132,6 @@ impl Persistence {
     /// Keeps the store informed of jumps of the system clock. Never returns.
     pub(crate) async fn track_clock(&self) {
         clock::track(&*self.store, self.clock).await;
-    }
-
-    /// Sets how long delivered messages are retained. Zero disables the history.
-    #[must_use]
-    pub fn with_replay_window(mut self, replay_window: Duration) -> Self {
-        self.replay_window = (!replay_window.is_zero()).then_some(replay_window);
-        self
     }
 
     /// Sets whether the store survives a restart. The default is `true`.
@@ -204,9 +177,6 @@ impl Persistence {
         if let Some(dead_letters) = routes.dead_letters.get(&key) {
             quota.add_member(key, QuotaMember::DeadLetters(Arc::downgrade(dead_letters)));
         }
-        if let Some(history) = routes.histories.get(&key) {
-            quota.add_member(key, QuotaMember::History(Arc::downgrade(history)));
-        }
         routes.quotas.insert(key, Arc::clone(quota));
     }
 
@@ -214,8 +184,8 @@ impl Persistence {
         let entry = routes.stores.entry(route_hash(route.as_str()));
         let store = entry.or_insert_with(|| {
             let store = Arc::clone(&self.store);
-            let (failed, shortage) = (self.store_failed.clone(), Arc::clone(&self.shortage));
-            ScopedStore::new(store, self.clock, route.clone(), failed, shortage)
+            let failed = self.store_failed.clone();
+            ScopedStore::new(store, self.clock, route.clone(), failed)
         });
         Arc::clone(store)
     }
@@ -228,7 +198,6 @@ impl Persistence {
             store,
             spool: with_spool.then(|| self.spool(route)),
             dead_letters: self.dead_letters(route),
-            history: self.history(route),
             records: Arc::clone(&self.records),
             is_durable: self.is_durable,
             settings: Default::default(),
@@ -278,22 +247,6 @@ impl Persistence {
         dead_letters
     }
 
-    /// Returns the replay history of a route, if histories are enabled.
-    fn history(&self, route: &RouteId) -> Option<Arc<ReplayHistory>> {
-        let replay_window = self.replay_window?;
-        let key = route_hash(route.as_str());
-        let mut routes = self.routes.lock();
-        if let Some(history) = routes.histories.get(&key) {
-            return Some(Arc::clone(history));
-        }
-        let history = ReplayHistory::new(self.route_store(&mut routes, route), replay_window);
-        if let Some(quota) = routes.quotas.get(&key) {
-            quota.add_member(key, QuotaMember::History(Arc::downgrade(&history)));
-        }
-        routes.histories.insert(key, Arc::clone(&history));
-        Some(history)
-    }
-
     /// Forgets the empty storage of routes and queues that no longer exist.
     pub(crate) fn release_unused(&self) {
         fn is_shared<T>(value: &Arc<T>) -> bool {
@@ -303,7 +256,6 @@ impl Persistence {
         let (spools, dead_letters) = (&mut routes.spools, &mut routes.dead_letters);
         spools.retain(|_, spool| is_shared(spool) || spool.stored_bytes() > 0);
         dead_letters.retain(|_, queue| is_shared(queue) || queue.size().0 > 0);
-        routes.histories.retain(|_, history| is_shared(history));
         for (key, _) in routes.stores.extract_if(|_, store| !is_shared(store)) {
             routes.quotas.remove(&key);
             if routes
@@ -312,42 +264,6 @@ impl Persistence {
                 .is_some_and(|data| data.messages() == 0)
             {
                 routes.recovered.remove(&key);
-            }
-        }
-    }
-
-    /// Deletes the history rows of routes that no longer have a history. If there are tenant
-    /// quotas, also counts the size of the other rows.
-    ///
-    /// # Errors
-    /// Fails on a store error. The remaining rows are then deleted at the next start.
-    pub async fn prune_histories(&self) -> Result<(), StoreError> {
-        let table = Table::History;
-        let (mut range, mut batch) = (table.all(), Batch::new());
-        loop {
-            let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
-            let is_last = rows.is_empty();
-            for (key, value) in rows {
-                range = range.after(&key);
-                let route = table.parse(&key).map(|(route, _)| route);
-                let history =
-                    route.and_then(|route| self.routes.lock().histories.get(&route).cloned());
-                match (route, history) {
-                    (Some(route), Some(_)) if self.quotas.is_empty() => {
-                        // Skip the rest of this route.
-                        range = range.after(&table.key(route, u64::MAX));
-                        break;
-                    }
-                    (_, Some(history)) => history.add_recovered(&key, &value),
-                    (_, None) => batch.push(Write::Delete(key)),
-                }
-            }
-            if batch.len() >= DELETE_BATCH_ROWS || (is_last && !batch.is_empty()) {
-                let removed = std::mem::take(&mut batch);
-                self.store.batch(removed).await?.await?;
-            }
-            if is_last {
-                return Ok(());
             }
         }
     }

@@ -1,11 +1,10 @@
-//! The data that the gateway keeps on disk: the spools, dead letters and replay histories of routes.
+//! The data that the gateway keeps on disk: the spools and dead letters of routes.
 //!
 //! They are rows of a [`Store`](weida_bridge::Store), which [`log`] implements with `weida-store`.
 
 pub(crate) mod addresses;
 mod clock;
 mod dead_letter;
-mod history;
 mod keys;
 mod load;
 pub mod log;

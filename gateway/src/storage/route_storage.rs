@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
@@ -10,24 +9,22 @@ use weida_bridge::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
 use weida_bridge::store::StoreClock;
-use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome, StoreError};
+use weida_bridge::{DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
-use super::history::ReplayHistory;
 use super::renames::{RouteRecords, route_name};
 use super::route_store::ScopedStore;
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
 use crate::config::DeadLetterBounds;
 
-/// The spool, dead letters and history of one route.
+/// The spool and dead letters of one route.
 #[derive(Debug)]
 pub(crate) struct RouteStorage {
     pub(super) store: Arc<ScopedStore>,
     /// `None` for a route that carries requests, which are never spooled.
     pub(super) spool: Option<Arc<Spool>>,
     pub(super) dead_letters: Arc<DeadLetterQueue>,
-    pub(super) history: Option<Arc<ReplayHistory>>,
     pub(super) records: Arc<RouteRecords>,
     pub(super) is_durable: bool,
     pub(super) settings: ArcSwap<StorageSettings>,
@@ -60,15 +57,6 @@ impl RouteStorage {
         self.is_durable
     }
 
-    pub(crate) const fn has_history(&self) -> bool {
-        self.history.is_some()
-    }
-
-    /// Returns whether the history may have rows that must still be deleted.
-    pub(crate) fn has_delivered_rows(&self) -> bool {
-        self.history.as_deref().is_some_and(ReplayHistory::has_rows)
-    }
-
     /// Returns whether the store refused the route's last write.
     pub(crate) fn is_full(&self) -> bool {
         self.store.last_write_failed()
@@ -78,26 +66,6 @@ impl RouteStorage {
     pub(crate) async fn read_dead_letter(&self, number: u64) -> Option<Envelope> {
         let row = self.dead_letters.read(number).await.ok()??;
         self.envelope(row.message)
-    }
-
-    /// Returns the numbers of the messages delivered in the last `period`, oldest first.
-    pub(crate) async fn delivered_within(&self, period: Duration) -> Vec<u64> {
-        match &self.history {
-            Some(history) => history.numbers(period).await,
-            None => Vec::new(),
-        }
-    }
-
-    /// Reads a delivered message.
-    pub(crate) async fn read_delivered(&self, number: u64) -> Option<Envelope> {
-        self.envelope(self.history.as_ref()?.read(number).await.ok()??)
-    }
-
-    /// Removes old messages from the history. Never returns if the route has a history.
-    pub(crate) async fn clean_history(&self) {
-        if let Some(history) = self.history.clone() {
-            Box::pin(history.clean()).await;
-        }
     }
 
     /// Reads spooled messages that start at the number `from`, up to `max_rows` and about
@@ -218,13 +186,5 @@ impl RouteStore for RouteStorage {
     fn overflow_room(&self) -> Option<(usize, u64)> {
         self.dead_letters
             .overflow_room(&self.settings.load().bounds)
-    }
-
-    fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if let Some(history) = &self.history {
-                history.append(&messages).await;
-            }
-        })
     }
 }

@@ -13,7 +13,7 @@ use weida_bridge::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
-use super::quota::{SpaceShortage, TenantQuota};
+use super::quota::TenantQuota;
 
 /// Initial and maximum delay between retries of a store operation.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -27,8 +27,6 @@ pub(crate) struct ScopedStore {
     pub(crate) hash: RouteHash,
     /// Whether the last write was rejected.
     last_write_failed: AtomicBool,
-    /// Records when the store last rejected a write of any route.
-    shortage: Arc<SpaceShortage>,
     /// The quota of the route's tenant.
     quota: ArcSwapOption<TenantQuota>,
     /// Cancelled when the store closes, which shuts the process down.
@@ -56,7 +54,6 @@ impl ScopedStore {
         clock: StoreClock,
         route: RouteId,
         failed: CancellationToken,
-        shortage: Arc<SpaceShortage>,
     ) -> Arc<Self> {
         Arc::new(Self {
             hash: route_hash(route.as_str()),
@@ -64,7 +61,6 @@ impl ScopedStore {
             clock,
             route,
             last_write_failed: AtomicBool::new(false),
-            shortage,
             quota: ArcSwapOption::empty(),
             failed,
         })
@@ -90,21 +86,13 @@ impl ScopedStore {
         batch: Batch,
         is_move: bool,
     ) -> Result<(), StoreError> {
-        let admitted = match is_move {
-            true => Ok(()),
-            false => self.admit(&batch),
-        };
-        let written = match admitted {
-            Ok(()) => {
-                let written = match self.store.batch(batch).await {
-                    Ok(token) => token.await,
-                    Err(error) => Err(error),
-                };
-                written.inspect_err(|_error| self.shortage.record())
+        let write = async {
+            if !is_move {
+                self.admit(&batch)?;
             }
-            // A full tenant quota does not affect other tenants.
-            Err(error) => Err(error),
+            self.store.batch(batch).await?.await
         };
+        let written = write.await;
         self.last_write_failed
             .store(written.is_err(), Ordering::Relaxed);
         if matches!(written, Err(StoreError::Closed)) && !self.failed.is_cancelled() {
@@ -116,27 +104,6 @@ impl ScopedStore {
             self.failed.cancel();
         }
         written
-    }
-
-    /// Returns whether a writer is blocked on space in the store or in this route's quota.
-    pub(crate) fn is_short_of_space(&self) -> bool {
-        let quota = self.quota.load();
-        self.shortage.is_active()
-            || quota
-                .as_ref()
-                .is_some_and(|quota| quota.shortage().is_active())
-    }
-
-    /// Writes optional data. A rejection is not recorded as a shortage.
-    ///
-    /// # Errors
-    /// Fails if the quota or the store rejects the batch.
-    pub(crate) async fn write_best_effort(&self, batch: Batch) -> Result<(), StoreError> {
-        let quota = self.quota.load_full();
-        if let Some(quota) = quota {
-            quota.check_fits(&batch)?;
-        }
-        self.store.batch(batch).await?.await
     }
 
     /// Sets the tenant quota that the route's writes count toward.

@@ -243,7 +243,7 @@ mod tests {
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
-        let store = ScopedStore::new(store, clock, "r".into(), Default::default(), Arc::default());
+        let store = ScopedStore::new(store, clock, "r".into(), Default::default());
         let row = MessageRow::new(&before, &store);
         let value = encode_row(b"key", &row);
         let read: MessageRow<'_> = decode_row(b"key", &value).unwrap();

@@ -14,7 +14,7 @@ use crate::storage::log::{self, OpenError};
 /// The open store.
 #[derive(Debug)]
 pub(crate) struct Storage {
-    /// The spools, dead letters and histories of routes.
+    /// The spools and dead letters of routes.
     pub(crate) routes: Arc<Persistence>,
     /// The store for the sessions of components. `None` if the store is in memory and does not
     /// survive a restart.
@@ -48,10 +48,7 @@ pub(crate) async fn load(
     let tenants = config.tenants.iter();
     let quotas =
         tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.as_u64())));
-    let routes = routes
-        .with_durability(is_durable)
-        .with_replay_window(config.store.replay_window)
-        .with_quotas(quotas);
+    let routes = routes.with_durability(is_durable).with_quotas(quotas);
     Ok(Storage {
         routes: Arc::new(routes),
         durable: is_durable.then_some(store),

@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
 
-use crate::BoxFuture;
 use crate::adapter::route_table::{RouteTable, RouteTableError};
 use crate::adapter::{ComponentContext, Process};
 use crate::engine::{
@@ -320,10 +319,6 @@ impl RouteStore for MemoryRouteStore {
 
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
         self.write(|| self.dead_letters.lock().push(letter))
-    }
-
-    fn append_history(&self, _: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
-        Box::pin(ready(()))
     }
 }
 

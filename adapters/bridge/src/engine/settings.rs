@@ -39,8 +39,6 @@ pub struct RouteSettings {
     pub fixed_destination: bool,
     /// Whether the source acknowledges in order, so that one unfinished message uses up its window.
     pub acks_in_order: bool,
-    /// Whether delivered messages are kept for replay.
-    pub keep_history: bool,
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
@@ -88,7 +86,6 @@ impl Default for RouteSettings {
             can_spool: false,
             fixed_destination: false,
             acks_in_order: false,
-            keep_history: false,
             ordering: Ordering::None,
             timeout: None,
             unresponsive_after: Duration::from_secs(2),

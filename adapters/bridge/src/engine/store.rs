@@ -8,7 +8,7 @@ use crate::BoxFuture;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Reason};
 
-/// The spool, dead letters and history of one route.
+/// The spool and dead letters of one route.
 ///
 /// The spool is a set of rows, each identified by the sequence number of its message. The engine
 /// runs at most one call of each spool method at a time, and retries calls that fail.
@@ -39,9 +39,6 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     fn overflow_room(&self) -> Option<(usize, u64)> {
         None
     }
-
-    /// Keeps delivered messages for replay, if the store has space.
-    fn append_history(&self, messages: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()>;
 }
 
 /// The result of a [`RouteStore`] call.
@@ -103,7 +100,6 @@ pub(crate) enum StoreRequest {
     Read(Rows),
     Remove(Vec<u64>),
     DeadLetter(u64, DeadLetter),
-    AppendHistory(Vec<Arc<Envelope>>),
 }
 
 /// The result of a [`StoreRequest`].
@@ -113,7 +109,6 @@ pub(crate) enum StoreEvent {
     Read(Result<Vec<SpoolRow>, StoreUnavailable>),
     Removed(Result<(), StoreUnavailable>),
     DeadLettered(u64, Result<(), StoreUnavailable>),
-    HistoryAppended,
 }
 
 impl StoreRequest {
@@ -124,10 +119,6 @@ impl StoreRequest {
             Self::Remove(rows) => StoreEvent::Removed(store.remove(rows).await),
             Self::DeadLetter(seq, letter) => {
                 StoreEvent::DeadLettered(seq, store.dead_letter(letter).await)
-            }
-            Self::AppendHistory(messages) => {
-                store.append_history(messages).await;
-                StoreEvent::HistoryAppended
             }
         }
     }

@@ -195,7 +195,7 @@ impl Codec for EnvelopeCodec {
     }
 
     fn producer_sequence(envelope: &Envelope) -> Option<ProducerSequence> {
-        // An operator's replay is meant to be delivered again.
+        // A copy that restores the order of its key must not be discarded as a duplicate.
         let text = envelope.headers.get(origin::SEQUENCE_HEADER);
         origin::parse_sequence(text.filter(|_| !envelope.id.is_replay())?)
     }

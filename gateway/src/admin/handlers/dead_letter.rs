@@ -129,40 +129,6 @@ pub(crate) struct Done {
     pub(super) messages: usize,
 }
 
-/// Time range of a replay.
-#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct ReplayQuery {
-    /// How far back to replay, for example `5m`.
-    since: Option<String>,
-}
-
-/// Resends recently delivered messages that are still within `store.replay_window`.
-#[utoipa::path(post, path = "/api/v1/routes/{name}:replay", tag = "routes",
-    params(("name" = String, Path, description = "route name"), ReplayQuery),
-    responses((status = 200, body = Done), (status = 400), (status = 404)))]
-pub(in crate::admin) async fn replay_route(
-    state: &GatewayState,
-    caller: &Caller,
-    route: &RouteHandle,
-    query: &ReplayQuery,
-) -> Result<Json<Done>, Problem> {
-    let window = query.since.as_deref().map(humantime::parse_duration);
-    let Some(Ok(window)) = window else {
-        return Err(Problem::malformed(
-            "missing or invalid `since`: use a duration such as `?since=5m`",
-        ));
-    };
-    let messages = route.replay_since(window).await;
-    info!(
-        code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller,
-        "operator replayed delivered messages"
-    );
-    let details = json!({ "route": route.id().as_str(), "messages": messages });
-    caller.audit(state, "route-replay", details);
-    Ok(Json(Done { messages }))
-}
-
 pub(super) fn store_error(error: &StoreError) -> Problem {
     let (status, code) = (StatusCode::SERVICE_UNAVAILABLE, "store");
     Problem::new(status, code, "store unavailable").with_detail(error.to_string())

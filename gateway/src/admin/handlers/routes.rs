@@ -13,7 +13,6 @@ use tracing::info;
 use utoipa::ToSchema;
 use weida_bridge::metrics::{LATENCY_BUCKETS, LatencyCounts};
 
-use super::dead_letter::{ReplayQuery, replay_route};
 use super::dry_run::{TestMessage, TestResult};
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
@@ -302,14 +301,11 @@ pub(in crate::admin) async fn apply_action(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
-    ApiQuery(replay_query): ApiQuery<ReplayQuery>,
     body: Result<Json<TestMessage>, axum::extract::rejection::JsonRejection>,
 ) -> Response {
     let Some((name, action)) = segment.rsplit_once(':') else {
-        return Problem::malformed(
-            "missing action: append `:pause`, `:resume`, `:test` or `:replay`",
-        )
-        .into_response();
+        return Problem::malformed("missing action: append `:pause`, `:resume` or `:test`")
+            .into_response();
     };
     // A reload may move a route from shard 0 to this shard.
     if let Some(route) = state.forwarded_route(name)
@@ -325,9 +321,6 @@ pub(in crate::admin) async fn apply_action(
     match action {
         "pause" => pause(&state, &caller, &route).await.into_response(),
         "resume" => resume(&state, &caller, &route).await.into_response(),
-        "replay" => replay_route(&state, &caller, &route, &replay_query)
-            .await
-            .into_response(),
         "test" => match body {
             Ok(Json(message)) => test(&route, message).into_response(),
             Err(error) => Problem::malformed(error.body_text()).into_response(),

@@ -111,7 +111,6 @@ async fn dead_letters_are_listed_shown_and_discarded() {
         ("/api/v1/deadletters:discard", 400),
         ("/api/v1/deadletters/up.7:replay", 404),
         ("/api/v1/deadletters/none.7:replay", 404),
-        ("/api/v1/routes/up:replay?since=soon", 400),
     ] {
         assert_eq!(request(address, "POST", path, operate).0, code, "{path}");
     }

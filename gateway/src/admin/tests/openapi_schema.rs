@@ -169,7 +169,6 @@ fn valid_request(path: &str) -> (String, &'static str) {
     let (query, body) = match path.trim_start_matches("/api/v1/") {
         "routes/{name}:test" => ("", r#"{"topic":"plant/a"}"#),
         "routes/{name}/publish" => ("", r#"{"topic":"plant/a","wait_seconds":0}"#),
-        "routes/{name}:replay" => ("?since=5m", ""),
         "deadletters:replay" | "deadletters:discard" => ("?route=up", ""),
         "deadletters/{id}" => ("?payload=1", ""),
         "spools/{name}:move" => ("?to=up", ""),

@@ -228,17 +228,6 @@ async fn original_counts_toward_the_buffer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivered_message_is_transformed_once_when_it_is_replayed() {
-    let persistence = open_persistence(&FaultyStore::new()).await;
-    let persistence = persistence.with_replay_window(SECOND * 60);
-    let mut route = TestRoute::new(&persistence, "r", "transform = 'json + 1'");
-    route.send_json(&["1"]).await;
-    assert_eq!(route.receive(Outcome::Receipt).await, ["t 2"]);
-    assert_eq!(route.handle.replay_since(SECOND * 30).await, 1);
-    assert_eq!(route.receive(Outcome::Receipt).await, ["t 2"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn arrival_time_survives_the_spool_a_restart_and_a_replay() {
     let disk = FaultyStore::new();
     let mut route = TestRoute::restart(&disk, SPILL).await;

@@ -662,9 +662,6 @@ impl RouteCore {
             self.forget_value(index);
         }
         let envelope = &self.entries[index].envelope;
-        if self.settings.keep_history && classify(&outcome) == OutcomeClass::Delivered {
-            self.spool.add_to_history(Arc::clone(envelope));
-        }
         let action = action(&outcome, self.is_at_most_once(envelope));
         if self.settings.forwards {
             #[cfg(feature = "cluster")]

@@ -27,7 +27,6 @@ use crate::engine::ack::AckAction;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
-use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome};
 
 /// How long to wait after the store has failed.
@@ -37,8 +36,6 @@ const MAX_SPILLING: usize = 1024;
 /// The most rows in one read, and in one write.
 pub(super) const READ_ROWS: usize = 128;
 const APPEND_ROWS: usize = 1024;
-/// The most delivered messages that wait to be written to the history.
-const MAX_HISTORY: usize = 8192;
 /// The most rows that the reader skips.
 pub(super) const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
 
@@ -68,8 +65,6 @@ pub(super) struct Spool {
     /// Rows to remove.
     finished: Vec<u64>,
     removing: Option<Vec<u64>>,
-    history: Vec<Arc<Envelope>>,
-    writing_history: bool,
     /// After a failure, no call that failed is repeated before this time.
     pub(super) retry_at: Option<Instant>,
     io_failed: bool,
@@ -107,8 +102,6 @@ impl Spool {
             reading: Reading::Idle,
             finished: Vec::new(),
             removing: None,
-            history: Vec::new(),
-            writing_history: false,
             retry_at: None,
             io_failed: false,
         }
@@ -126,12 +119,6 @@ impl Spool {
 
     pub(super) fn remove_row(&mut self, seq: u64) {
         self.finished.push(seq);
-    }
-
-    pub(super) fn add_to_history(&mut self, envelope: Arc<Envelope>) {
-        if self.exists && self.history.len() < MAX_HISTORY {
-            self.history.push(envelope);
-        }
     }
 
     /// Forgets all pending writes, and moves the cursor back to `first_row` if that is earlier.
@@ -212,8 +199,7 @@ impl RouteCore {
 
     /// Returns whether no store calls are running or outstanding.
     pub(crate) fn is_store_idle(&self) -> bool {
-        let spool = &self.spool;
-        spool.is_flushed() && spool.history.is_empty() && !spool.writing_history
+        self.spool.is_flushed()
     }
 
     /// Returns whether `poll_store` may return a request.
@@ -224,7 +210,6 @@ impl RouteCore {
         (may_retry && spool.appending.is_none() && !spool.unwritten.is_empty())
             || (may_use && self.can_remove())
             || (may_use && self.next_read().is_some())
-            || (!spool.writing_history && !spool.history.is_empty())
             || (!self.dead_letters.is_empty() && self.next_dead_letter().is_some())
     }
 
@@ -272,12 +257,6 @@ impl RouteCore {
                 | DeadLetterStep::Halted => DeadLetterStep::Rewriting,
             };
             return Some(StoreRequest::DeadLetter(seq, pending.letter.clone()));
-        }
-        if !self.spool.writing_history && !self.spool.history.is_empty() {
-            self.spool.writing_history = true;
-            return Some(StoreRequest::AppendHistory(std::mem::take(
-                &mut self.spool.history,
-            )));
         }
         None
     }
@@ -374,7 +353,6 @@ impl RouteCore {
                 }
             }
             StoreEvent::DeadLettered(seq, result) => self.dead_letter_written(seq, result, now),
-            StoreEvent::HistoryAppended => self.spool.writing_history = false,
         }
     }
 

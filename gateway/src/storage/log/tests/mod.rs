@@ -29,7 +29,6 @@ fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {
         group_max_delay: Duration::from_millis(4),
         max_bytes: 1 << 30,
         min_free_disk: 0,
-        replay_window: Duration::ZERO,
         is_copy: false,
     }
 }

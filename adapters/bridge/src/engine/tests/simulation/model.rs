@@ -895,9 +895,7 @@ impl Simulation {
             StoreRequest::Append(_) if self.fault == Some(Fault::AppendIsNotSynced) => {}
             StoreRequest::Append(rows) => self.rows.extend(rows.iter().cloned()),
             StoreRequest::Remove(seqs) => self.rows.retain(|seq, _| !seqs.contains(seq)),
-            StoreRequest::Read(_)
-            | StoreRequest::DeadLetter(..)
-            | StoreRequest::AppendHistory(_) => {}
+            StoreRequest::Read(_) | StoreRequest::DeadLetter(..) => {}
         }
     }
 
@@ -947,7 +945,6 @@ impl Simulation {
                 }
                 StoreEvent::DeadLettered(seq, result)
             }
-            StoreRequest::AppendHistory(_) => StoreEvent::HistoryAppended,
         };
         self.core.handle_store(event, self.now);
         Ok(())
