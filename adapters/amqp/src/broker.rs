@@ -54,14 +54,6 @@ pub struct Broker<O> {
     pub amqp: O,
 }
 
-impl<O> Broker<O> {
-    /// Returns what identifies the broker in the store after it was renamed.
-    pub(crate) fn identity(&self) -> String {
-        let url = self.urls.first().map(|url| format!("{url} {}", url.path));
-        url.unwrap_or_default()
-    }
-}
-
 impl<O: Default> Broker<O> {
     /// Creates a broker with default settings.
     #[must_use]
@@ -248,7 +240,6 @@ pub enum Durability {
 pub(crate) fn source_caps(broker: &str) -> SourceCaps {
     SourceCaps {
         is_queue: true,
-        needs_stable_name: true,
         native_dead_letters: NativeDeadLetters::Unverified,
         dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),

@@ -37,7 +37,7 @@ use tracing::warn;
 use weida_bridge::store::key_hash;
 use weida_bridge::{AckTag, RouteId};
 
-pub(crate) use self::store::{PositionStore, RowPair};
+pub(crate) use self::store::PositionStore;
 use crate::arguments::StreamOffset;
 
 /// The name of the header with a message's offset, and of the consumer argument that selects the

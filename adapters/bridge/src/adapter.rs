@@ -33,6 +33,7 @@ pub mod rejection;
 pub mod route_table;
 pub mod scope;
 pub mod setup;
+pub mod source_state;
 mod spec;
 mod stats;
 pub mod status;

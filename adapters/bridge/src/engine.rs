@@ -254,7 +254,12 @@ impl Engine {
         }))
     }
 
-    /// Returns the route's name.
+    /// Sets the name under which the engine logs. The default is the ID.
+    pub fn set_name(&self, name: RouteId) {
+        self.lock().core.name = name;
+    }
+
+    /// Returns the route's ID.
     #[must_use]
     pub fn id(&self) -> &RouteId {
         &self.0.id
@@ -620,15 +625,6 @@ impl RouteEnds {
 
     /// Makes this the route's configuration. The previous sink receives no more messages.
     pub fn activate(&self) {
-        self.activate_with(false);
-    }
-
-    /// Like [`activate`](Self::activate), but admits no messages until [`resume`](Self::resume).
-    pub fn activate_suspended(&self) {
-        self.activate_with(true);
-    }
-
-    fn activate_with(&self, suspended: bool) {
         let (engine, settings) = (self.engine(), &self.0.settings);
         let requests = settings.requests.filter(|_| !settings.forwards);
         let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
@@ -638,7 +634,6 @@ impl RouteEnds {
             if std::mem::take(&mut shared.is_paused_for_reload) {
                 shared.core.set_paused(false);
             }
-            shared.is_paused_for_reload = suspended && shared.core.set_paused(true);
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
             shared
@@ -661,16 +656,6 @@ impl RouteEnds {
         self.engine().update(|shared, _| {
             if shared.core.epoch() == self.epoch() && shared.core.set_paused(true) {
                 shared.is_paused_for_reload = true;
-            }
-        });
-    }
-
-    /// Ends a pause for a reload, unless another configuration has been activated since.
-    pub fn resume(&self) {
-        self.engine().update(|shared, _| {
-            let is_active = shared.core.epoch() == self.epoch();
-            if is_active && std::mem::take(&mut shared.is_paused_for_reload) {
-                shared.core.set_paused(false);
             }
         });
     }

@@ -49,7 +49,6 @@ fn check<A: Adapter>(toml: &str) -> (ComponentSpec<A>, Diagnostics) {
     let spec = ComponentSpec {
         instances: vec![instance],
         sources: Vec::new(),
-        disabled_sources: Vec::new(),
         sinks: Vec::new(),
         acl: Vec::new(),
         settings: Arc::new(settings),
@@ -95,7 +94,6 @@ fn route_end<T: Config>(
         },
         source: SourceCaps::new(&TOPICS),
         sink,
-        destination: String::new(),
         accepts_loss: false,
         sets_max_message_bytes: false,
         sets_on_unroutable: false,

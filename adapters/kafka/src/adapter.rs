@@ -1,6 +1,5 @@
 //! The [`Adapter`] for Kafka brokers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -20,7 +19,7 @@ use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_co
 
 use crate::client::{Broker, Client, interrupted};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
-use crate::routes::{Sink, Source, reader};
+use crate::routes::{Sink, Source};
 use crate::topic::{INTERNAL_TOPICS, KAFKA};
 
 /// The status of a route until its first connection attempt finishes.
@@ -139,14 +138,7 @@ impl Adapter for KafkaAdapter {
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
-        // Disabled routes keep their groups, and two brokers may be the same cluster.
-        let mut readers: HashMap<_, Vec<_>> = HashMap::new();
         for spec in &*specs {
-            let sources = spec.sources.iter().chain(&spec.disabled_sources);
-            for source in sources.filter(|source| source.config.group.is_none()) {
-                let topic = source.config.topic.clone();
-                readers.entry(topic).or_default().push(reader(source));
-            }
             for (index, source) in spec.sources.iter().enumerate() {
                 let mut earlier = spec.sources[..index].iter();
                 if let Some(group) = &source.config.group
@@ -154,14 +146,9 @@ impl Adapter for KafkaAdapter {
                 {
                     report!(out, warning "W015" at source.section.value("group"),
                         "route `{}` reads this topic in group `{group}` too, so each of the two \
-                         routes gets only some of the partitions", other.spec.route.id;
+                         routes gets only some of the partitions", other.spec.route.name;
                         help: "name another group here, or remove `group`");
                 }
-            }
-        }
-        for source in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
-            if source.config.group.is_none() {
-                source.config.readers = readers[&source.config.topic].as_slice().into();
             }
         }
     }
@@ -178,7 +165,7 @@ impl Adapter for KafkaAdapter {
         let (mut ends, mut lost) = (Vec::new(), Vec::new());
         for endpoint in &spec.sources {
             let (route, source) = (
-                &endpoint.spec.route.id,
+                &endpoint.spec.route.name,
                 Source::new(&cx, &broker, endpoint)?,
             );
             lost.push((route.as_str().into(), source.records_lost().clone()));
@@ -186,7 +173,7 @@ impl Adapter for KafkaAdapter {
         }
         for endpoint in &spec.sinks {
             let sink = Box::new(Sink::new(&cx, &broker, endpoint)?);
-            ends.push((Some(endpoint.spec.route.id.clone()), End::Sink(sink)));
+            ends.push((Some(endpoint.spec.route.name.clone()), End::Sink(sink)));
         }
         if ends.is_empty() {
             ends.push((None, End::Idle));
@@ -295,9 +282,9 @@ async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, C
     }
     let client = &connected?;
     let sources = spec.sources.iter();
-    let sources = sources.map(|source| (&source.spec.route.id, &*source.config.topic));
+    let sources = sources.map(|source| (&source.spec.route.name, &*source.config.topic));
     let sinks = spec.sinks.iter();
-    let sinks = sinks.filter_map(|sink| Some((&sink.spec.route.id, sink.config.fixed_topic()?)));
+    let sinks = sinks.filter_map(|sink| Some((&sink.spec.route.name, sink.config.fixed_topic()?)));
     let topics: Vec<_> = sources.chain(sinks).collect();
     let mut lookups = Vec::new();
     for (route, topic) in topics {

@@ -1,7 +1,5 @@
 //! The configuration keys of Kafka brokers and of their routes, and their checks.
 
-use std::sync::Arc;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section};
@@ -9,7 +7,6 @@ use weida_bridge::report;
 use weida_net::oauth::OAuthConfig;
 use weida_net::{UrlSyntax, check};
 
-use crate::state::group::Reader;
 use crate::topic::{TOPIC_RULE, is_topic_name};
 
 pub(crate) const URLS: UrlSyntax = UrlSyntax {
@@ -111,11 +108,8 @@ pub struct SourceConfig {
     /// The topic to read.
     pub topic: String,
     /// The consumer group. Gateways that name the same one share the topic's partitions. The
-    /// default is a group of this route and this installation or cluster.
+    /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub group: Option<String>,
-    /// All routes that read the topic through a default group.
-    #[serde(skip)]
-    pub(crate) readers: Arc<[Reader]>,
 }
 
 impl SourceConfig {

@@ -8,7 +8,7 @@ use weida_bridge::ConnectionState;
 use weida_net::Disconnect;
 
 pub(crate) use self::sink::Sink;
-pub(crate) use self::source::{Source, reader};
+pub(crate) use self::source::Source;
 
 /// The connection state that a route end has reported last.
 #[derive(Debug)]

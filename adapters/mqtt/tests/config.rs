@@ -49,7 +49,6 @@ fn instance<A: Adapter>(
 
 fn spec<A: Adapter>(tables: &[&str], diagnostics: &mut Diagnostics) -> ComponentSpec<A> {
     ComponentSpec {
-        disabled_sources: Vec::new(),
         instances: tables
             .iter()
             .map(|toml| instance(toml, &settings(), diagnostics))

@@ -2,7 +2,6 @@
 
 mod probe;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +20,7 @@ use weida_bridge::{Level, LossDescription, RouteId, TaskScope, report};
 use crate::NATS;
 use crate::client::{Broker, RouteConnector, RouteHandler};
 use crate::codec::Subject;
-use crate::config::{
-    BrokerOptions, KvOperation, SinkConfig, SourceConfig, StreamReader, Target, check_sources,
-};
+use crate::config::{BrokerOptions, KvOperation, SinkConfig, SourceConfig, Target, check_sources};
 use crate::metrics::BrokerMetrics;
 use crate::routes::{self, IdleHandler, reserved_subjects};
 
@@ -97,7 +94,6 @@ impl Adapter for NatsAdapter {
             let reason = Support::No("a bucket watch can skip intermediate values");
             (caps.acks, caps.redelivers) = (reason, reason);
             caps.filters = vec![source.watched_keys().to_owned()];
-            caps.needs_stable_name = true;
         } else if source.stream.is_some() {
             caps.is_queue = true;
             caps.native_dead_letters = NativeDeadLetters::Yes;
@@ -199,7 +195,6 @@ impl Adapter for NatsAdapter {
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
-        assign_default_consumers(specs);
         for spec in &*specs {
             check_sources(&spec.sources, out);
             for route in spec.sinks.iter().map(|sink| &sink.spec) {
@@ -225,14 +220,14 @@ impl Adapter for NatsAdapter {
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
             let (route, target) = (
-                endpoint.spec.route.id.clone(),
+                endpoint.spec.route.name.clone(),
                 describe_source(&endpoint.config),
             );
             connections.push((Some(route), target, routes::source(&cx, &broker, endpoint)?));
         }
         for endpoint in &spec.sinks {
             let (route, target) = (
-                endpoint.spec.route.id.clone(),
+                endpoint.spec.route.name.clone(),
                 describe_sink(&endpoint.config),
             );
             connections.push((Some(route), target, routes::sink(&cx, &broker, endpoint)?));
@@ -273,30 +268,6 @@ fn broker(spec: &ComponentSpec<NatsAdapter>) -> Result<Broker, ComponentError> {
     let mut broker = Broker::new(&instance.name, &instance.common, &instance.options)?;
     broker.two_way_buckets = watched.filter(is_written).collect();
     Ok(broker)
-}
-
-/// Gives each route with a default consumer the list of all such routes on its stream. This
-/// includes disabled routes, and those of other brokers, because two brokers may be the same
-/// server.
-fn assign_default_consumers(specs: &mut [ComponentSpec<NatsAdapter>]) {
-    let default_stream =
-        |config: &SourceConfig| config.stream.clone().filter(|_| config.consumer.is_none());
-    let mut readers: HashMap<_, Vec<_>> = HashMap::new();
-    for spec in &*specs {
-        for endpoint in spec.sources.iter().chain(&spec.disabled_sources) {
-            if let Some(stream) = default_stream(&endpoint.config) {
-                let reader = StreamReader::new(endpoint);
-                readers.entry(stream).or_default().push(reader);
-            }
-        }
-    }
-    let share = |(stream, readers)| (stream, Arc::from(readers));
-    let readers: HashMap<_, Arc<[StreamReader]>> = readers.into_iter().map(share).collect();
-    for endpoint in specs.iter_mut().flat_map(|spec| &mut spec.sources) {
-        if let Some(stream) = default_stream(&endpoint.config) {
-            endpoint.config.stream_readers = Arc::clone(&readers[&stream]);
-        }
-    }
 }
 
 /// Describes what a route from or to a core subject can lose.

@@ -10,8 +10,8 @@ pub(crate) use self::broker::URLS;
 pub use self::broker::{BrokerOptions, NatsOptions};
 pub use self::sink::{KvOperation, ReplyMode, SinkConfig};
 pub(crate) use self::sink::{ReplyPolicy, Target};
+pub(crate) use self::source::check_sources;
 pub use self::source::{Provision, SourceConfig, Start};
-pub(crate) use self::source::{StreamReader, check_sources};
 
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::report;

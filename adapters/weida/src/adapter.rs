@@ -239,7 +239,7 @@ pub(crate) struct BoundEnd<'a> {
 pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
     let sinks = spec.sinks.iter().filter_map(|sink| {
         Some(BoundEnd {
-            route: &sink.spec.route.id,
+            route: &sink.spec.route.name,
             path: sink.config.path()?,
             pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
             section: &sink.section,
@@ -247,7 +247,7 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
     });
     let sources = spec.sources.iter().filter_map(|source| {
         Some(BoundEnd {
-            route: &source.spec.route.id,
+            route: &source.spec.route.name,
             path: source
                 .config
                 .path()
@@ -268,10 +268,10 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
             .iter()
             .filter(|first| first.config.weida == *path)
         {
-            let route = &first.spec.route.id;
+            let route = &first.spec.route.name;
             let message = if first.config.pattern() != sink.config.pattern() {
                 format!("route `{route}` binds {path} with another pattern")
-            } else if is_inlet(spec, route) && is_inlet(spec, &sink.spec.route.id) {
+            } else if is_inlet(spec, &first.spec.route.id) && is_inlet(spec, &sink.spec.route.id) {
                 format!("route `{route}` already receives what peers send to {path}")
             } else {
                 continue;
@@ -283,7 +283,7 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
     }
     let mut consumed = BTreeMap::new();
     for source in &spec.sources {
-        let (config, route) = (&source.config, &source.spec.route.id);
+        let (config, route) = (&source.config, &source.spec.route.name);
         if config.pattern() == SourcePattern::Queue
             && let Some(first) = consumed.insert((&config.weida, &config.subscription), route)
         {

@@ -141,7 +141,7 @@ struct Route {
     spills: bool,
     has_wide_filter: bool,
     tuning: &'static str,
-    /// How often the route has been renamed. Its flow and its ends keep `name`.
+    /// How often the route has been renamed. Its ID, its flow and its ends keep `name`.
     renames: usize,
     /// Whether edits remove the route and add it again.
     is_removable: bool,
@@ -171,8 +171,8 @@ impl EditableRoutes {
                 number => format!("_{number}"),
             };
             let table = format!(
-                "[[route]]\nname = 'NAME{suffix}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n\
-                 {overflow}\n{tuning}\n"
+                "[[route]]\nname = 'NAME{suffix}'\nid = 'NAME'\nfrom = {{ {from} }}\n\
+                 to = {{ {to} }}\n{overflow}\n{tuning}\n"
             );
             config += &table.replace("NAME", name);
         }

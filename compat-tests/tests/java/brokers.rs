@@ -126,8 +126,8 @@ async fn recipes_and_topics_work_at_a_stock_artemis() {
     artemis.kill_and_restart().await;
     let session = "-c -i screen -t prices/#";
     mosquitto_client("mosquitto_sub", site, &format!("{session} -E")).await;
-    let config = config.replace("name = \"prices\"", "name = \"quotes\"");
-    let config = config.replace("name = 'archive'", "name = 'prices'");
+    let config = config.replace("name = \"prices\"", "name = 'quotes'\nid = 'prices'");
+    let config = config.replace("name = 'archive'", "name = 'prices'\nid = 'archive'");
     let _gateway = start(folder, &config, &["quotes", "prices"]).await;
     let seen = mosquitto_client("mosquitto_sub", site, &format!("{session} -v -C 2")).await;
     let mut seen = Vec::from_iter(seen.lines());

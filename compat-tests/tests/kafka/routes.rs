@@ -131,7 +131,10 @@ async fn topics_may_come_late_grow_and_be_created_again(kafka: &Kafka) {
 
 async fn renamed_route_continues_and_reports_deleted_records(kafka: &Kafka) {
     let (client, folder) = (&kafka.client, tempfile::tempdir().unwrap());
-    let run = async |route| Gateway::run_in(folder.path().into(), &copy(kafka, route, "old")).await;
+    let run = async |route| {
+        let config = copy(kafka, route, "old").replace("[[route]]", "[[route]]\nid = 'first'");
+        Gateway::run_in(folder.path().into(), &config).await
+    };
     create_both(kafka, "old", 1).await;
     produce(client, "old-in", &numbered(0..10)).await;
     let mut gateway = run("first").await;

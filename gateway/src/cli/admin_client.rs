@@ -94,6 +94,15 @@ impl AdminClient {
         })
     }
 
+    /// Creates a client for the admin socket at `path`, which needs no token.
+    pub(super) const fn at_socket(path: PathBuf) -> Self {
+        Self {
+            endpoint: AdminEndpoint::Socket(path),
+            token: None,
+            shard: None,
+        }
+    }
+
     pub(super) const fn endpoint(&self) -> &AdminEndpoint {
         &self.endpoint
     }
@@ -186,11 +195,20 @@ impl AdminClient {
         }
     }
 
-    /// Fails if the gateway is running as a standby, whose lists are empty.
-    fn reject_standby(&self) -> Result<(), u8> {
+    /// Returns the gateway's status, or null if the request fails.
+    fn status(&self) -> Value {
         let response = self.get("/api/v1/status").ok();
         let status = response.and_then(|response| serde_json::from_str(&response.body).ok());
-        let status: Value = status.unwrap_or_default();
+        status.unwrap_or_default()
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        self.status()["cluster"]["role"] == "standby"
+    }
+
+    /// Fails if the gateway is running as a standby, whose lists are empty.
+    fn reject_standby(&self) -> Result<(), u8> {
+        let status = self.status();
         let cluster = &status["cluster"];
         // With several shards, any gateway passes a request to the shard's owner.
         if cluster["role"] != "standby" || as_array(&cluster["shards"]).len() > 1 {

@@ -3,6 +3,7 @@
 pub(super) mod connect;
 mod diff;
 pub(super) mod guarantee;
+mod orphans;
 
 use clap::{Args, ValueEnum};
 
@@ -24,8 +25,8 @@ pub(super) struct Arguments {
     /// Also log in to each broker, and verify the queues, exchanges and streams of its routes.
     #[arg(long, conflicts_with = "schema")]
     connect: bool,
-    /// Also compare with the running gateway at this admin URL: list the changes, and which of them
-    /// need a restart.
+    /// Also compare with the running gateway at this admin URL: list the changes, which of them
+    /// need a restart, and the state that would be left without a route.
     #[arg(long, value_name = "URL", conflicts_with = "schema")]
     diff: Option<String>,
     /// File that contains the admin token for `--diff`. Default: the token in the configuration.
@@ -118,6 +119,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
         if code != OK {
             return code;
         }
+    } else if arguments.format == Format::Text {
+        orphans::print_local(&config);
     }
     match arguments.connect {
         true => connect::run(&config),

@@ -295,7 +295,7 @@ impl Flow {
         let routes = state.routes();
         let mut routes = routes.iter();
         routes
-            .find(|route| route.id().as_str() == self.route)
+            .find(|route| route.name().as_str() == self.route)
             .cloned()
     }
 

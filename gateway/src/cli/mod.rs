@@ -143,7 +143,7 @@ enum Command {
     Publish(publish::Arguments),
     /// List or purge the weida queues and durable subscriptions of a running gateway.
     Queues(queues::Arguments),
-    /// Export, move or discard the stored messages of renamed and removed routes.
+    /// Export, move or discard the stored messages of removed and disabled routes.
     Spool(spool::Arguments),
     /// Inspect, verify, repair, back up or restore the store.
     Store(store::Arguments),

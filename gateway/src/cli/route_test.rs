@@ -153,7 +153,7 @@ fn print_result(result: &Value) -> u8 {
 /// Returns what the admin API would return for a message.
 fn evaluate(config: &Config, name: &str, message: Value) -> Result<Value, Problem> {
     let mut routes = config.routes.iter().chain(&config.disabled_routes);
-    let route = routes.find(|route| route.route.id.as_str() == name);
+    let route = routes.find(|route| route.route.name.as_str() == name);
     let route = route.ok_or_else(|| Problem::unknown("route", name))?;
     let message = TestMessage::deserialize(message);
     let message = message.map_err(|error| Problem::malformed(error.to_string()))?;

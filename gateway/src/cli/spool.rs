@@ -1,4 +1,4 @@
-//! `spool`: manages the stored messages of routes that were renamed, removed or disabled.
+//! `spool`: manages the stored messages of routes that were removed or disabled.
 
 use std::io::{self, Write as _};
 
@@ -18,24 +18,27 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the routes that are not running but have stored messages.
+    /// List the routes that are not running but have state, in the store or at a broker.
     List,
     /// Print the spooled messages and dead letters of such a route as JSON lines.
     Export {
-        /// Route name, as printed by `list`.
+        /// Route ID, as printed by `list`.
+        #[arg(value_name = "ID")]
         name: String,
     },
     /// Move the messages to a running route. The gateway continues in the background.
     Move {
-        /// Route name, as printed by `list`.
+        /// Route ID, as printed by `list`.
+        #[arg(value_name = "ID")]
         name: String,
-        /// The route that takes the messages.
+        /// Name of the route that takes the messages.
         #[arg(long, value_name = "ROUTE")]
         to: String,
     },
-    /// Permanently delete the messages.
+    /// Permanently delete the messages and positions. Nothing is deleted at a broker.
     Discard {
-        /// Route name, as printed by `list`.
+        /// Route ID, as printed by `list`.
+        #[arg(value_name = "ID")]
         name: String,
     },
 }
@@ -78,7 +81,11 @@ fn list(client: &AdminClient) -> Result<u8, u8> {
     let lines = spools.iter().map(|spool| {
         let (route, messages) = (sanitize(&spool["route"]), &spool["messages"]);
         let shard = shards::suffix(spool);
-        terminal::out(format!("{route}{shard}: {messages} messages"))
+        let mut line = format!("{route}{shard}: {messages} messages");
+        for state in as_array(&spool["source_state"]) {
+            line += &format!(", {}", sanitize(state));
+        }
+        terminal::out(line)
     });
     Ok(lines.max().unwrap_or(OK))
 }

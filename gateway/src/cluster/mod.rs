@@ -19,7 +19,6 @@
 mod address;
 pub(crate) mod admin;
 mod copies;
-mod forward;
 mod labels;
 mod membership;
 mod network;

@@ -25,7 +25,6 @@ use weida_bridge::adapter::Process;
 use weida_bridge::cluster::{ClusterContext, PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_cluster::OwnedShard;
 
-use super::forward::ShardForwarder;
 use super::{admin, labels};
 use crate::admin::AccessControl;
 use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
@@ -243,9 +242,7 @@ pub(super) fn shard_process(network: Option<Arc<ShardNetwork>>, shard: Option<Sh
         cluster: (network.clone()).map(|network| ClusterContext { network, shard }),
         ..Process::default()
     };
-    if let Some((network, shard)) = network.zip(shard) {
-        ShardForwarder::install(&process, network, shard);
-    }
+    if let Some((network, shard)) = network.zip(shard) {}
     process
 }
 

@@ -220,7 +220,7 @@ pub(super) fn check_broker(
     {
         report!(out, error "E055" at location,
             "route `{}` can report messages to weida peers as stored, but the servers may not have \
-             them on disk", route.spec.route.id; help: "{help}");
+             them on disk", route.spec.route.name; help: "{help}");
     }
 }
 

@@ -221,7 +221,7 @@ pub(super) fn apply_message_size_limits(
             Some(bytes) if !has_general_limit => bytes as u64,
             _ => limits.max_message_bytes.as_u64(),
         };
-        let listener_ends = ends.iter().filter(|RouteEnd { end, spec, .. }| {
+        let listener_ends = ends.iter().filter(|RouteEnd { end, spec }| {
             spec.sets_max_message_bytes
                 && end.adapter == instance.adapter
                 && (end.instance.is_empty() || end.instance == instance.name)
@@ -238,7 +238,7 @@ pub(super) fn apply_message_size_limits(
         if let Some(route) = largest.filter(|_| limit < needed) {
             let (limit, needed) = (format_size(limit), format_size(needed));
             report!(out, warning "W015" at location,
-                "route `{}` allows messages of {needed}, but this listener only {limit}", route.id;
+                "route `{}` allows messages of {needed}, but this listener only {limit}", route.name;
                 help: "set `max_message_bytes = \"{needed}\"`");
         }
     }

@@ -250,9 +250,8 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         has_several_shards,
     };
     let (routes, disabled_routes) = route::load(scope, out);
-    let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
+    let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
     limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
-    ends.extend(disabled_routes.iter().flat_map(RouteConfig::ends));
 
     // A table with an error would only cause follow-up errors from here on.
     let broken = names.broken;

@@ -25,10 +25,7 @@ pub(super) fn unique_name(
     // The caller reads the other keys, so the reader is not finished.
     section.reader().read::<Named>(out)?;
     let name = section.text("name")?;
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-    if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.chars().all(is_allowed) {
-        report!(out, error "E011" at section.value("name"), "{name:?} is not a valid name";
-            help: "use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` and `.`");
+    if !check_spelling(section, "name", name, out) {
         return None;
     }
     if !taken.insert(name.to_owned()) {
@@ -37,6 +34,22 @@ pub(super) fn unique_name(
         return None;
     }
     Some(name.to_owned())
+}
+
+/// Returns whether `text`, the value of `key`, is a well-formed name or ID.
+pub(super) fn check_spelling(
+    section: &Section,
+    key: &str,
+    text: &str,
+    out: &mut Diagnostics,
+) -> bool {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+    if text.is_empty() || text.len() > MAX_NAME_BYTES || !text.chars().all(is_allowed) {
+        report!(out, error "E011" at section.value(key), "{text:?} is not a valid {key}";
+            help: "use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` and `.`");
+        return false;
+    }
+    true
 }
 
 /// Returns the names of all `[[kind]]` tables, including those with errors.

@@ -265,7 +265,7 @@ fn topology_alarms(
         ));
     }
     for route in state.routes().iter() {
-        let name = route.id().as_str();
+        let name = route.name().as_str();
         if route.storage().is_some_and(RouteStorage::is_full) {
             let message = "the store is full; new messages wait at the source";
             current.push(alarm("store_full", name, message.to_owned()));

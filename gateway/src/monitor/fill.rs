@@ -210,7 +210,7 @@ impl GatewayState {
                 }
             }
             if let Some((count @ 1.., bytes)) = route.dead_letters().map(|queue| queue.size()) {
-                let (name, max) = (route.id().as_str(), route.config().dead_letter_bounds);
+                let (name, max) = (route.name().as_str(), route.config().dead_letter_bounds);
                 let (count, max_count) = (count as u64, max.max_messages as u64);
                 let limit = "dead_letter.max_bytes";
                 let level = FillLevel::new("dead_letters", name, limit, bytes, max.max_bytes);

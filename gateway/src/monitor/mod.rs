@@ -37,7 +37,7 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
 
-use super::route::{Orphan, OrphanError, RouteHandle};
+use super::route::RouteHandle;
 use crate::route::registry::{RejectionSink, RouteRegistry};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
@@ -324,51 +324,36 @@ impl GatewayState {
         self.registry.get()?.upgrade()
     }
 
-    /// Returns the name and message count of each route that is not running but has stored
-    /// messages.
-    pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {
-        let registry = self.started_registry();
-        registry.map_or_else(Vec::new, |registry| registry.orphaned_spools())
-    }
-
-    /// Returns exclusive access to one of the [`orphaned_spools`](Self::orphaned_spools).
-    pub(crate) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
-        let registry = self.started_registry();
-        registry.ok_or(OrphanError::NotFound)?.orphan(name)
-    }
-
-    /// Returns the route to which the stored messages of `name` are being moved, or have all been
-    /// moved.
-    pub(crate) fn successor(&self, name: &str) -> Option<String> {
-        self.started_registry()?.successor(name)
-    }
-
     /// Returns the route `name`, if this shard forwards its messages to shard 0.
     pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
-        self.started_registry()?.forwarded_route(name)
+        None
     }
 
-    /// Returns the name of each route that is not running but has stored messages, with a
-    /// description for the operator.
+    /// Returns each ID whose state needs the operator's attention, with a description.
     pub(crate) fn orphans(&self) -> Vec<(String, String)> {
-        let config = self.config();
-        let describe = |(name, messages): (String, u64)| {
-            let mut disabled = config.iter().flat_map(|config| &config.disabled_routes);
-            let text = match disabled.any(|config| config.route.id.as_str() == name) {
-                true => format!(
-                    "the route is disabled and holds {messages} messages; it delivers them when it \
-                     is enabled again, except for dead letters"
-                ),
-                false => format!(
-                    "the store holds {messages} spooled messages or dead letters of a route that \
-                     is not configured; export, move or discard them with `weida-gateway spool`"
-                ),
-            };
-            (name, text)
+        let Some(registry) = self.started_registry() else {
+            return Vec::new();
         };
-        let spools = self.orphaned_spools().into_iter();
-        let spools = spools.filter(|(name, _)| self.successor(name).is_none());
-        spools.map(describe).collect()
+        let config = self.config();
+        let mut orphans = Vec::new();
+        for state in registry.owned_state(false) {
+            if registry.move_target(&state.route).is_some() {
+                continue;
+            }
+            let mut disabled = config.iter().flat_map(|config| &config.disabled_routes);
+            if !disabled.any(|config| config.route.id.as_str() == state.route) {
+                let text = state.orphan_alarm();
+                orphans.push((state.route, text));
+            } else if state.messages > 0 {
+                let text = format!(
+                    "the route is disabled and holds {} messages; it delivers them when it is \
+                     enabled again, except for dead letters",
+                    state.messages
+                );
+                orphans.push((state.route, text));
+            }
+        }
+        orphans
     }
 
     /// Sets the function that [`next_key`](Self::next_key) calls. Later calls have no effect.

@@ -28,7 +28,7 @@ impl Collector for RouteMetrics {
         let snapshots = |state: &GatewayState| {
             let snapshot = |route: &Arc<RouteHandle>| {
                 let shard = state.shard().map(|index| ("shard", index.to_string()));
-                let name = ("route", route.id().as_str().to_owned());
+                let name = ("route", route.name().as_str().to_owned());
                 let labels = shard.into_iter().chain([name]).collect();
                 (Arc::clone(route), route.engine().counters(), labels)
             };

@@ -187,33 +187,35 @@ impl Monitor {
                 let is_healthy = |state| matches!(state, RouteState::Idle | RouteState::Flowing);
                 if !(is_healthy(route_state) && is_healthy(sample.state)) {
                     info!(
-                        code = "RTE014", route = %route.id(), shard = state.shard(),
+                        code = "RTE014", route = %route.name(), shard = state.shard(),
                         state = route_state.as_str(), reason = reason.as_deref(),
                         "route state changed"
                     );
                 }
 
                 (sample.state, sample.since) = (route_state, now);
-                let name = route.id().as_str();
+                let name = route.name().as_str();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
                 state.events().push("state", with_shard(event));
             }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
-                rates.push((route.id().clone(), rate, sample.history.latest_drops()));
+                rates.push((route.name().clone(), rate, sample.history.latest_drops()));
             }
         }
-        let stuck: Vec<_> = routes
-            .iter()
-            .filter(|(_, sample)| is_stuck(sample.state) && now >= sample.since + ALARM_DELAY)
-            .map(|(id, sample)| (id.clone(), sample.state))
-            .collect();
+        let mut stuck = Vec::new();
+        for route in all.iter() {
+            let sample = &routes[route.id()];
+            if is_stuck(sample.state) && now >= sample.since + ALARM_DELAY {
+                stuck.push((route.name().clone(), sample.state));
+            }
+        }
         drop(routes);
         if state.events().has_subscribers() && (state.shard_count() == 1 || !rates.is_empty()) {
-            let entries = rates.iter().map(|(id, rate, drops)| {
+            let entries = rates.iter().map(|(name, rate, drops)| {
                 json!({
-                    "route": id.as_str(),
+                    "route": name.as_str(),
                     "received_per_second": rate.received,
                     "delivered_per_second": rate.delivered,
                     "dropped_per_second": rate.dropped,

@@ -13,14 +13,15 @@ use strsim::osa_distance;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
+use weida_bridge::TopicSyntax;
 use weida_bridge::adapter::setup::{ClientTarget, Selection};
 use weida_bridge::adapter::{AnyEnd, RoleKind};
 use weida_bridge::metrics::RouteState;
-use weida_bridge::{RouteId, TopicSyntax};
 
 use super::GatewayState;
 use crate::config::RouteConfig;
 use crate::route::RouteHandle;
+use crate::route::registry::EngineKey;
 
 /// The number of similar topics that a route keeps.
 const MAX_SIMILAR: usize = 3;
@@ -50,7 +51,7 @@ pub(crate) struct Unmatched {
 }
 
 /// The watch of each route that has a source, by [`watch_key`].
-pub(super) type MatchWatches = HashMap<(RouteId, bool), MatchWatch>;
+pub(super) type MatchWatches = HashMap<EngineKey, MatchWatch>;
 
 /// What is known about a route since its source or filters last changed.
 #[derive(Debug)]
@@ -59,8 +60,6 @@ pub(super) struct MatchWatch {
     since: Instant,
     /// The route's counts of received and filtered messages at that time.
     baseline: (u64, u64),
-    /// Whether a message has arrived for this selection, perhaps before the route was renamed.
-    has_received: bool,
     /// The edit distances and names of the similar topics.
     similar: BTreeSet<(usize, String)>,
     is_logged: bool,
@@ -73,7 +72,7 @@ impl MatchWatch {
         let received = counters.received.saturating_sub(self.baseline.0);
         let filtered = counters.filtered.saturating_sub(self.baseline.1);
         let is_unmatched = match received {
-            0 => !self.has_received,
+            0 => true,
             1.. => received == filtered && route.config().options.when.is_some(),
         };
         is_unmatched.then_some(received)
@@ -175,8 +174,8 @@ fn subscribe_command(from: &AnyEnd, syntax: &TopicSyntax, urls: &str) -> Option<
 }
 
 /// Identifies the route's engine, which has the counters that a watch compares.
-fn watch_key(route: &RouteHandle) -> (RouteId, bool) {
-    (route.spool_name().clone(), route.config().is_forwarded)
+fn watch_key(route: &RouteHandle) -> EngineKey {
+    EngineKey::of(route.config())
 }
 
 /// Returns the parts of `from` that decide which messages arrive.
@@ -236,19 +235,16 @@ impl GatewayState {
         let routes = self.routes();
         let mut watches = self.monitor.watches.lock();
         let mut previous = std::mem::take(&mut *watches);
-        let working = previous.values().filter(|watch| watch.has_received);
-        let working = HashSet::<_>::from_iter(working.map(|watch| watch.selection.clone()));
         let mut by_source = HashMap::<_, Vec<&Arc<RouteHandle>>>::new();
         for route in routes.iter() {
             let config = route.config();
             let Some(from) = &config.from else { continue };
             let selection = selection(config, from);
-            let mut watch = match previous.remove(&watch_key(route)) {
+            let watch = match previous.remove(&watch_key(route)) {
                 Some(watch) if watch.selection == selection => watch,
                 known => {
                     let counters = known.map(|_| route.engine().counters());
                     MatchWatch {
-                        has_received: working.contains(&selection),
                         selection,
                         since: now,
                         baseline: counters.map_or((0, 0), |at| (at.received, at.filtered)),
@@ -257,7 +253,6 @@ impl GatewayState {
                     }
                 }
             };
-            watch.has_received |= route.engine().counters().received > watch.baseline.0;
             watches.insert(watch_key(route), watch);
             let is_listener = from.adapter.role == RoleKind::Listener;
             let source = (is_listener, &*from.instance, &config.source.address);
@@ -306,7 +301,7 @@ impl GatewayState {
                 watch.is_logged = true;
                 // The topics are left out, because the log may have more readers than the API.
                 info!(
-                    code = "RTE021", route = %route.id(), shard = self.shard(),
+                    code = "RTE021", route = %route.name(), shard = self.shard(),
                     similar_topics = hint.similar_topics.len(), "route {}", hint.message
                 );
             }

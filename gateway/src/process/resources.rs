@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Identity;
 use weida_bridge::adapter::Process;
+use weida_bridge::adapter::source_state::SourceStates;
 use weida_bridge::{GatewayId, Pressure};
 
 use super::sockets::Sockets;
@@ -75,6 +76,7 @@ impl Resources {
             inherited: parts.sockets.0,
             failed: self.failed.clone(),
         };
+        let source_states = cx.process.shared::<SourceStates>();
         let mut topology = Topology::new(&config, cx);
         let (planner, planned) = (topology.planner(), Arc::clone(&config));
         let tolerates_failures = parts.tolerates_failures;
@@ -87,6 +89,7 @@ impl Resources {
         let mut prepared = prepared.await.map_err(fatal)??;
         let mut stored_addresses = BrokerAddresses::new();
         if let Some(store) = &store {
+            source_states.load(&**store).await;
             stored_addresses = addresses::load(&**store).await;
             prepared.restore_addresses(&stored_addresses);
         }
@@ -104,7 +107,10 @@ impl Resources {
         if let Some(store) = store {
             topology.spawn_until_drain(|stop| async move {
                 let current = || state.preferred_addresses();
-                addresses::track(&*store, stored_addresses, current, stop).await;
+                tokio::join!(
+                    addresses::track(&*store, stored_addresses, current, stop.clone()),
+                    stop.run_until_cancelled(source_states.save_changes(&*store))
+                );
             });
         }
         Ok(topology)

@@ -116,7 +116,7 @@ fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now
     if let Some(copies) = logged.0.increase(dropped, now) {
         warn!(
             code = "RTE002",
-            route = %route.id(),
+            route = %route.name(),
             copies,
             ?total,
             "dropped messages for slow weida subscribers"
@@ -126,7 +126,7 @@ fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now
     if let Some(reports) = logged.1.increase(lost, now) {
         warn!(
             code = "RTE003",
-            route = %route.id(),
+            route = %route.name(),
             reports,
             "delivery reports dropped: weida pushers are not reading them"
         );

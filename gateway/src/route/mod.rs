@@ -5,6 +5,7 @@
 //! messages and counters.
 
 mod orphan;
+mod owned_state;
 pub(crate) mod registry;
 mod replay;
 pub mod rules;
@@ -14,11 +15,12 @@ pub(crate) mod tap;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::access::acl::{AclRule, StoredPublish};
@@ -39,12 +41,13 @@ use weida_bridge::{
 use weida_core::Filter;
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
+pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
 use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
-use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, route_name};
+use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
 /// Maximum number of queued replays per route, and of queued moves.
@@ -54,20 +57,14 @@ const MAX_REPLAYS: usize = 16;
 #[derive(Debug)]
 pub struct RouteShared {
     pub(crate) engine: Engine,
-    /// The name under which the route stores its messages. A forwarded route or a request route
-    /// stores none, and this only identifies its engine.
-    spool_name: RouteId,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
     taps: Arc<RouteTaps>,
     pub(crate) ends: ArcSwapOption<RouteEnds>,
-    /// The active configuration, if the route is forwarded to shard 0.
-    #[cfg(feature = "cluster")]
-    pub(crate) forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
-    is_stopped: watch::Sender<bool>,
+    is_stopped: AtomicBool,
     /// Held by the route's [`Orphan`], and during a move to the route.
     orphan_lock: Arc<Mutex<()>>,
     /// Cancelled when the registry has forgotten the route. Ends its tasks.
@@ -76,26 +73,23 @@ pub struct RouteShared {
 
 impl RouteShared {
     pub(crate) fn new(
-        spool_name: &RouteId,
+        id: &RouteId,
         is_request: bool,
         persistence: Option<&Persistence>,
     ) -> Arc<Self> {
-        let storage = persistence.map(|persistence| persistence.route(spool_name, !is_request));
+        let storage = persistence.map(|persistence| persistence.route(id, !is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
-            engine: Engine::new(route_name(spool_name.as_str()).into(), store),
-            spool_name: spool_name.clone(),
+            engine: Engine::new(id.clone(), store),
             storage,
             stats: Arc::default(),
             taps: Arc::default(),
             ends: ArcSwapOption::empty(),
-            #[cfg(feature = "cluster")]
-            forwarded: parking_lot::Mutex::default(),
             replays: (replays, Mutex::new(replay_rx)),
             moves: (moves, Mutex::new(move_rx)),
-            is_stopped: watch::Sender::new(true),
+            is_stopped: AtomicBool::new(true),
             orphan_lock: Arc::default(),
             released: CancellationToken::new(),
         })
@@ -113,7 +107,7 @@ impl RouteShared {
     /// Returns whether the route has stopped, has nothing in the store, and is not part of a move.
     fn is_unused(&self) -> bool {
         let is_needed =
-            |storage: &RouteStorage| storage.records().is_moving(self.spool_name.as_str());
+            |storage: &RouteStorage| storage.moves().involves(self.engine.id().as_str());
         self.is_stopped()
             && self.engine.has_ended()
             && !self.storage.as_deref().is_some_and(is_needed)
@@ -315,6 +309,7 @@ impl RouteHandle {
         let denying = acl.iter().filter(|rule| !rule.deny_publish.is_empty());
         let is_checked = |_: &&AnyEnd| denying.clone().count() > 0 && !config.route.keeps_names();
         let source = config.from.as_ref().filter(is_checked);
+        shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
@@ -327,6 +322,7 @@ impl RouteHandle {
         }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {
+                name: self.name().to_string(),
                 bounds: config.dead_letter_bounds,
                 forward: dead_letter_route.map(|route| route.ends.clone()),
             });
@@ -339,28 +335,16 @@ impl RouteHandle {
         &self.config
     }
 
-    /// Returns the route's name.
+    /// Returns the name that operators see.
+    #[must_use]
+    pub fn name(&self) -> &RouteId {
+        &self.config.route.name
+    }
+
+    /// Returns the ID to which the route's state belongs.
     #[must_use]
     pub fn id(&self) -> &RouteId {
         &self.config.route.id
-    }
-
-    /// Returns whether this route has the same source and destination as the `removed` route, as
-    /// after a rename. To keep messages in order, this route then starts only when the removed one
-    /// has drained.
-    pub(crate) fn replaces(&self, removed: &Self) -> bool {
-        let (new, old) = (&self.config, &removed.config);
-        // The parsed source can depend on the route's name, as the name of a default queue does.
-        let written = |from: &AnyEnd| (Arc::clone(&from.instance), from.section.to_json());
-        let has_same_ends = new.to == old.to
-            && (new.from == old.from
-                || new.from.as_ref().map(written) == old.from.as_ref().map(written));
-        has_same_ends && new.dead_letters_of == old.dead_letters_of && !new.route.is_request
-    }
-
-    /// Returns the name under which the route stores its messages.
-    pub(crate) fn spool_name(&self) -> &RouteId {
-        &self.shared.spool_name
     }
 
     /// Returns the route's engine.

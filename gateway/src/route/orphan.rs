@@ -1,6 +1,7 @@
 //! Exports, sends and discards the stored messages of a route that is not running.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
@@ -18,7 +19,7 @@ const PAGE_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Orphan {
     pub(super) route: Arc<RouteShared>,
-    storage: Arc<RouteStorage>,
+    pub(super) storage: Arc<RouteStorage>,
     _exclusive: OwnedMutexGuard<()>,
 }
 
@@ -36,36 +37,11 @@ pub(crate) enum OrphanError {
 impl RouteShared {
     /// Sets whether the route has stopped reading its spool.
     pub(crate) fn set_stopped(&self, is_stopped: bool) {
-        self.is_stopped.send_replace(is_stopped);
+        self.is_stopped.store(is_stopped, Ordering::Release);
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        *self.is_stopped.borrow()
-    }
-
-    pub(crate) async fn wait_until_stopped(&self) {
-        let mut changes = self.is_stopped.subscribe();
-        // This cannot fail, because `self` holds the sender.
-        let _: bool = changes.wait_for(|is_stopped| *is_stopped).await.is_ok();
-    }
-
-    /// Returns `false` if the route is released, and so never runs again.
-    #[cfg(feature = "cluster")]
-    pub(crate) async fn wait_until_running(&self) -> bool {
-        let mut changes = self.is_stopped.subscribe();
-        let running = changes.wait_for(|is_stopped| !is_stopped);
-        self.released.run_until_cancelled(running).await.is_some()
-    }
-
-    /// Waits until the route has stopped and no command works on it. Returns `None` if it has no
-    /// store.
-    pub(crate) async fn wait_for_orphan(self: &Arc<Self>) -> Option<Orphan> {
-        self.wait_until_stopped().await;
-        Some(Orphan {
-            route: Arc::clone(self),
-            storage: self.storage.clone()?,
-            _exclusive: Arc::clone(&self.orphan_lock).lock_owned().await,
-        })
+        self.is_stopped.load(Ordering::Acquire)
     }
 
     pub(crate) fn orphan(self: &Arc<Self>) -> Result<Orphan, OrphanError> {
@@ -98,7 +74,7 @@ impl Orphan {
     }
 
     pub(crate) fn log_move(&self, to: &RouteId) {
-        let route = &self.route.spool_name;
+        let route = self.route.engine.id();
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
             left => warn!(

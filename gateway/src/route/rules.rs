@@ -142,7 +142,7 @@ impl RouteRules {
                 && other.subscribes_to(envelope.topic.as_str())
                 && other.pipeline.as_deref().is_none_or(selects)
         });
-        other.map(|other| &other.route.id)
+        other.map(|other| &other.route.name)
     }
 
     fn check_and_change(

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tracing::warn;
+use weida_bridge::StoreError;
 use weida_bridge::engine::{SpoolContents, SpoolLock};
-use weida_bridge::{BoxFuture, StoreError};
 
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::storage::RouteStorage;
@@ -23,11 +23,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A move that waits for its turn at the new route.
 pub(crate) struct SpoolMove {
-    old: Arc<RouteShared>,
-    /// Resolves when the old route has stopped, or to `None` if it runs again.
-    pub(crate) orphan: BoxFuture<'static, Option<Orphan>>,
-    /// `None` if the new route runs on another shard.
-    lock: Option<SpoolLock>,
+    orphan: Orphan,
+    /// Holds the new route back until the move has finished.
+    lock: SpoolLock,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -53,70 +51,47 @@ impl Orphan {
         if target.config.route.is_request {
             return Err(OrphanError::RequestRoute);
         }
-        let (old, messages) = (Arc::clone(&self.route), self.route.stored_messages());
+        let messages = self.route.stored_messages();
         let permit = target.shared.moves.0.try_reserve();
         let permit = permit.map_err(|_| OrphanError::Busy)?;
-        let storage = target.storage();
-        if let Some(storage) = storage {
-            let (old, new) = (old.spool_name.as_str(), target.spool_name().as_str());
-            storage.records().start_move(old, new);
-        }
+        let storage = Arc::clone(&self.storage);
+        storage
+            .moves()
+            .start(self.route.engine.id().as_str(), target.id().as_str());
         permit.send(SpoolMove {
-            old,
-            orphan: Box::pin(std::future::ready(Some(self))),
-            lock: storage.map(|_| target.engine().lock_spool()),
+            orphan: self,
+            lock: target.engine().lock_spool(),
         });
-        if let Some(storage) = storage {
-            // The move reports a store that fails.
-            let _: Result<(), StoreError> = storage.records().save().await;
-        }
+        // The move reports a store that fails.
+        let _: Result<(), StoreError> = storage.moves().save().await;
         Ok(messages)
     }
 }
 
 impl RouteShared {
-    /// Holds this route back until `old` has drained and its messages have moved here.
-    pub(crate) fn take_over(&self, old: Arc<Self>) -> Result<(), OrphanError> {
-        let (route, mut is_stopped) = (Arc::clone(&old), old.is_stopped.subscribe());
-        let orphan = async move {
-            if !*is_stopped.borrow_and_update() {
-                is_stopped.changed().await.ok()?;
-            }
-            route.is_stopped().then_some(())?;
-            route.wait_for_orphan().await
-        };
-        let queued = self.moves.0.try_send(SpoolMove {
-            old,
-            orphan: Box::pin(orphan),
-            lock: Some(self.engine.lock_spool()),
-        });
-        queued.map_err(|_| OrphanError::Busy)
-    }
-
     /// Performs the moves to this route. Never returns.
     pub(super) async fn run_moves(&self, storage: &RouteStorage) {
         let mut moves = self.moves.1.lock().await;
-        while let Some(SpoolMove { old, orphan, lock }) = moves.recv().await {
-            // If this route is renamed in turn, its own move waits for this one.
+        while let Some(SpoolMove { orphan, lock }) = moves.recv().await {
+            // If this route is removed meanwhile, no command may work on its spool yet.
             let _exclusive = self.orphan_lock.lock().await;
-            if let (Some(orphan), Some(lock)) = (orphan.await, lock) {
-                // Giving up would let the new route's messages overtake the rest.
-                while let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
-                    warn!(code = "RTE017", route = %old.engine.id(), %error, "failed to move a spool");
-                    if !error.is_temporary() {
-                        break;
-                    }
-                    sleep(RETRY_DELAY).await;
+            let old_id = orphan.route.engine.id().clone();
+            // Giving up would let the new route's messages overtake the rest.
+            while let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
+                warn!(code = "RTE017", route = %old_id, %error, "failed to move a spool");
+                if !error.is_temporary() {
+                    break;
                 }
-                drop(lock);
-                orphan.forget_damaged().await;
-                Box::pin(storage.adopt_dead_letters(orphan.storage())).await;
-                orphan.log_move(self.engine.id());
+                sleep(RETRY_DELAY).await;
             }
-            let records = storage.records();
-            records.finish_move(old.spool_name.as_str(), old.stored_messages() == 0);
+            drop(lock);
+            orphan.forget_damaged().await;
+            Box::pin(storage.adopt_dead_letters(orphan.storage())).await;
+            orphan.log_move(self.engine.id());
+            storage.moves().finish(old_id.as_str());
+            drop(orphan);
             // After a failure, the next start repeats the move, and finds nothing left to move.
-            let _: Result<(), StoreError> = records.save().await;
+            let _: Result<(), StoreError> = storage.moves().save().await;
         }
     }
 
@@ -134,13 +109,13 @@ impl RouteShared {
         if count == 0 {
             return Ok(());
         }
-        storage.records().save().await?;
+        storage.moves().save().await?;
         timeout(UNLOAD_TIMEOUT, lock.unload()).await?;
         let mut top = make_room(storage, lock, count).await?;
         let (filter, mut unread) = (self.engine.filter(), u64::MAX);
         while let Some(page) = old_storage.read_spool_backward(&mut unread).await? {
-            // If the old route is back, it keeps the rest, unless it waits to get everything back.
-            if !old.is_stopped() && !old.engine.is_spool_locked() {
+            // If the old route is back, it keeps the rest.
+            if !old.is_stopped() {
                 break;
             }
             let (mut rows, mut old_bytes) = (Vec::new(), 0);

@@ -331,12 +331,3 @@ async fn full_dead_letter_queue_follows_on_full() {
         assert_eq!(route.unacknowledged().await, unacknowledged, "{keys}");
     }
 }
-
-#[tokio::test]
-async fn renamed_route_with_a_default_queue_replaces_the_old_one() {
-    let persistence = open_persistence(&FaultyStore::new()).await;
-    let route = |name, topic| TestRoute::with_filter(&persistence, name, topic, "").handle;
-    let old = route("old", "x");
-    assert!(route("new", "x").replaces(&old));
-    assert!(!route("other", "y").replaces(&old));
-}

@@ -3,17 +3,16 @@
 //! ```text
 //! P H(route) seq u64              spooled message
 //! D H(route) seq u64              dead letter
-//! L H(route) 0 u64                what identifies a route after a rename
 //! Y H(queue) id u64               durable subscription of a queue
 //! X original key                  unreadable row (quarantine)
 //! ```
 //!
-//! `H(route)` is a 16-byte hash of the route's name.
+//! `H(route)` is a 16-byte hash of the route's ID.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weida_bridge::store::{KeyRange, key_hash};
 
-/// The hash of a route's name.
+/// The hash of a route's ID.
 pub(crate) type RouteHash = [u8; 16];
 
 /// A table, identified by the first byte of its keys.
@@ -24,8 +23,6 @@ pub(crate) enum Table {
     Spool = b'P',
     /// Dead letters.
     DeadLetter = b'D',
-    /// The records of routes.
-    Route = b'L',
     /// The durable subscriptions of queues.
     Subscription = b'Y',
     /// Unreadable rows, prefixed to their original keys. Adapters use this table too.

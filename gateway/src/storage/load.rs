@@ -15,8 +15,8 @@ use weida_bridge::{RouteId, Store, StoreError};
 use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
+use super::moves::PendingMoves;
 use super::quota::{QuotaMember, TenantQuota};
-use super::renames::{RouteRecords, route_name};
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row};
@@ -38,7 +38,7 @@ pub struct Persistence {
     /// The quotas by tenant name.
     quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
     routes: Mutex<RouteData>,
-    records: Arc<RouteRecords>,
+    moves: Arc<PendingMoves>,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ impl Persistence {
         }
         Ok(Self {
             clock: clock::load(&*store).await?,
-            records: Arc::new(RouteRecords::load(Arc::clone(&store)).await?),
+            moves: Arc::new(PendingMoves::load(Arc::clone(&store)).await?),
             store,
             is_durable: true,
             store_failed: failed,
@@ -115,8 +115,8 @@ impl Persistence {
         })
     }
 
-    pub(crate) const fn records(&self) -> &Arc<RouteRecords> {
-        &self.records
+    pub(crate) const fn moves(&self) -> &Arc<PendingMoves> {
+        &self.moves
     }
 
     pub(crate) const fn store(&self) -> &Arc<dyn Store> {
@@ -190,7 +190,7 @@ impl Persistence {
         Arc::clone(store)
     }
 
-    /// Returns the storage for a route's engine. At most one engine per route name may be given the
+    /// Returns the storage for a route's engine. At most one engine per route ID may be given the
     /// spool (`with_spool`).
     pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
         let store = self.route_store(&mut self.routes.lock(), route);
@@ -198,7 +198,7 @@ impl Persistence {
             store,
             spool: with_spool.then(|| self.spool(route)),
             dead_letters: self.dead_letters(route),
-            records: Arc::clone(&self.records),
+            moves: Arc::clone(&self.moves),
             is_durable: self.is_durable,
             settings: Default::default(),
         })
@@ -296,7 +296,7 @@ impl Persistence {
                 (recovered.spool.messages, recovered.dead_letters.rows.len());
             let is_disabled = disabled
                 .iter()
-                .any(|config| config.route.id.as_str() == route_name(&recovered.route));
+                .any(|config| config.route.id.as_str() == recovered.route);
             Self::warn_orphans(&recovered.route, is_disabled, messages, dead_letter_count);
         }
     }

@@ -8,9 +8,9 @@ mod dead_letter;
 mod keys;
 mod load;
 pub mod log;
+mod moves;
 mod queue;
 mod quota;
-mod renames;
 mod route_storage;
 mod route_store;
 mod row;
@@ -22,7 +22,6 @@ pub use self::load::Persistence;
 
 pub(crate) use self::dead_letter::DeadLetterUsage;
 pub(crate) use self::queue::QueueStore;
-pub(crate) use self::renames::{RouteDigest, route_name};
 pub(crate) use self::route_storage::{RouteStorage, StorageSettings};
 pub(crate) use self::row::MessageRow;
 pub(crate) use self::spool::SpoolPage;

@@ -12,7 +12,7 @@ use weida_bridge::store::StoreClock;
 use weida_bridge::{DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
-use super::renames::{RouteRecords, route_name};
+use super::moves::PendingMoves;
 use super::route_store::ScopedStore;
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
@@ -25,7 +25,7 @@ pub(crate) struct RouteStorage {
     /// `None` for a route that carries requests, which are never spooled.
     pub(super) spool: Option<Arc<Spool>>,
     pub(super) dead_letters: Arc<DeadLetterQueue>,
-    pub(super) records: Arc<RouteRecords>,
+    pub(super) moves: Arc<PendingMoves>,
     pub(super) is_durable: bool,
     pub(super) settings: ArcSwap<StorageSettings>,
 }
@@ -33,6 +33,8 @@ pub(crate) struct RouteStorage {
 /// The settings of a route's storage that a reload can change.
 #[derive(Debug, Default)]
 pub(crate) struct StorageSettings {
+    /// The route's name, which its forwarded dead letters carry.
+    pub(crate) name: String,
     pub(crate) bounds: DeadLetterBounds,
     /// The route that carries dead letters to another destination, if any. Dead letters that it
     /// does not accept are stored in this route's queue.
@@ -48,8 +50,8 @@ impl RouteStorage {
         &self.dead_letters
     }
 
-    pub(crate) fn records(&self) -> &RouteRecords {
-        &self.records
+    pub(crate) fn moves(&self) -> &PendingMoves {
+        &self.moves
     }
 
     /// Returns whether the store survives a restart.
@@ -111,7 +113,7 @@ impl RouteStorage {
             dead_letter: Some(Box::new(DeadLetterInfo {
                 reason: dead_letter.cause,
                 attempts: dead_letter.attempts,
-                route: route_name(self.store.route.as_str()).into(),
+                route: self.settings.load().name.as_str().into(),
             })),
             expires_at: None,
             redeliverable: true,

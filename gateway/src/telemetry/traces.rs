@@ -113,7 +113,7 @@ impl RouteTracer {
     pub fn new(tracer: &Arc<Tracer>, route: &RouteConfig) -> Self {
         Self {
             tracer: Arc::clone(tracer),
-            route: route.route.id.clone(),
+            route: route.route.name.clone(),
             systems: [
                 route
                     .from

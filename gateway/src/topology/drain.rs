@@ -112,7 +112,7 @@ impl Topology {
             background: self.background,
             removed_routes: self.routes.draining(),
             #[cfg(feature = "cluster")]
-            forwarded_routes: self.routes.forwarded(),
+            forwarded_routes: Vec::new(),
             close_routes: self.routes.close.clone(),
         }
     }

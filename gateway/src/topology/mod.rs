@@ -99,7 +99,8 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
 /// Returns the credentials that a topology loads. Several shards share those of their front end.
 fn own_credentials(routes: &RouteRegistry) -> Option<Arc<Credentials>> {
     routes
-        .forwarder()
+        .persistence()
+        .filter(|_| false)
         .is_none()
         .then(|| routes.process().shared())
 }
@@ -180,13 +181,8 @@ impl Topology {
             persistence.store().set_max_bytes(config.store.max_bytes);
         }
         self.routes.carry_pauses(&config, &routes).await;
-        self.routes.save_stable_names(&routes).await;
-        let forwarder = self.routes.forwarder();
-        if let Some(forwarder) = forwarder.clone() {
-            let tasks = &mut self.background;
-            forwarder
-                .hold_moved(&self.routes, &config, &routes, tasks)
-                .await;
+        if self.active.config.is_none() {
+            self.routes.resume_moves(&routes).await;
         }
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 
@@ -199,15 +195,12 @@ impl Topology {
             process.security.set_limits(&config.settings.limits);
         }
         let (background, stop) = (&mut self.background, self.components.token());
-        let draining = self.routes.activate(&config, routes, background, stop);
+        let draining = self.routes.activate(&config, routes, background);
         self.stop_replaced(&config, &components, &draining);
         sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
 
         join_all(updates.into_iter().map(|update| update.commit())).await;
-        let span = forwarder.map_or_else(
-            Span::none,
-            |forwarder| error_span!(parent: None, "shard", shard = forwarder.shard()),
-        );
+        let span = Span::none();
         for (index, task) in tasks {
             let component = &mut components[index];
             let mut stopping = self.stopping.iter();
@@ -226,7 +219,7 @@ impl Topology {
             None => self.spawn_until_drain(|stop| revoke_logins(process, stop)),
         }
 
-        self.state.set_routes(self.routes.active().local());
+        self.state.set_routes(self.routes.active().all().to_vec());
         self.state.configure(&config);
         self.state
             .set_components(components.iter().map(RunningComponent::entry).collect());

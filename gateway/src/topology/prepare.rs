@@ -49,7 +49,7 @@ pub struct PreparedTopology {
 /// The reason why a valid configuration cannot run.
 #[derive(Debug)]
 pub struct PrepareError {
-    /// The component that failed. `None` if reading a password file or the store failed.
+    /// The component that failed. `None` if reading a password file failed.
     component: Option<Box<AnySpec>>,
     error: ComponentError,
 }
@@ -186,8 +186,6 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
-        let loaded = self.routes.load_stable_names(config).await;
-        loaded.map_err(PrepareError::without_component)?;
         let credentials = own_credentials(&self.routes);
         let credentials = credentials.map(|credentials| credentials.prepare(&config.credentials));
         let mut prepared = PreparedTopology {
@@ -377,7 +375,7 @@ impl PrepareError {
             ("route", name) => {
                 let mut routes = config.routes.iter();
                 &routes
-                    .find(|route| route.route.id.as_str() == name)?
+                    .find(|route| route.route.name.as_str() == name)?
                     .section
             }
             _ => return None,

@@ -459,15 +459,16 @@ fn subscription_to_an_exchange_gets_a_queue_named_after_the_route() {
     let from = "broker = 'rabbit', exchange = 'amq.topic', topic = ['a.#', 'b.*']";
     let config = assert_valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
     let source = &component::<Amqp091Broker>(&config).sources[0];
-    assert_eq!(source.config.queue.as_deref(), Some("weida-ID.readings"));
+    assert_eq!(
+        source.config.queue.as_deref(),
+        Some("weida-GATEWAY-readings")
+    );
     assert_eq!(source.spec.route.filters, ["a.#", "b.*"]);
-    assert!(source.spec.source.needs_stable_name);
 
-    // Any existing queue may be a stream, in which the route has a position.
-    let from = format!("{from}, queue = 'own'");
-    let config = assert_valid(load_with(&bridge(&from, "broker = 'plant'"), &[]));
+    let text = bridge(from, "broker = 'plant'").replace("[[route]]", "[[route]]\nid = 'first'");
+    let config = assert_valid(load_with(&text, &[]));
     let source = &component::<Amqp091Broker>(&config).sources[0];
-    assert!(source.spec.source.needs_stable_name);
+    assert_eq!(source.config.queue.as_deref(), Some("weida-GATEWAY-first"));
 }
 
 #[test]

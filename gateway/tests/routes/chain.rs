@@ -273,7 +273,7 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
     eventually("delivery to the hub", || hub.counters("r").received == 10).await;
-    hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER))
+    hub.reload(&(hub_route("r", "").replace(r#""r""#, "'renamed'\nid = 'r'") + ANY_PEER))
         .await;
     let _rest = site.offer("r", messages);
     assert_received_in_order(&mut hub.sink("renamed"), 20).await;

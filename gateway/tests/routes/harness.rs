@@ -259,7 +259,7 @@ impl TestGateway {
 
     pub(crate) fn route(&self, name: &str) -> Arc<RouteHandle> {
         let routes = self.state.routes();
-        let found = routes.iter().find(|route| route.id().as_str() == name);
+        let found = routes.iter().find(|route| route.name().as_str() == name);
         Arc::clone(found.unwrap())
     }
 

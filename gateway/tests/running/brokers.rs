@@ -165,19 +165,19 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
 }
 
 #[test]
-fn renamed_route_starts_when_its_predecessor_has_drained() {
+fn renamed_route_keeps_its_message_in_flight() {
     let (gateway, socket) = start_with_broker("drain_timeout = '1m'", "");
     // The reload replaces this connection.
     let _unanswered = socket.accept().unwrap();
     let mut client = gateway.client("a");
     client.publish();
     wait_until(|| gateway.get("routes/out")["received"] == 1);
-    gateway.reload_with("name = 'out'", "name = 'renamed'");
-    assert_eq!(gateway.get("routes/renamed")["state"], "paused");
+    gateway.reload_with("name = 'out'", "name = 'renamed'\nid = 'out'");
+    assert_eq!(gateway.get("routes/renamed")["received"], 1);
     let mut broker = accept_mqtt(&socket);
     ack_publish(&mut broker, "t", 0);
     client.receive(0x40);
-    wait_until(|| gateway.get("routes/renamed")["state"] != "paused");
+    wait_until(|| gateway.get("routes/renamed")["delivered"] == 1);
 }
 
 #[test]
@@ -317,7 +317,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     wait_until(|| gateway.metric("route_received_total") >= 10.0);
     gateway.reload_with("max_hops = 4", "max_hops = 5");
     wait_until(|| gateway.get("routes/work")["state"] == "retrying");
-    gateway.reload_with("name = 'work'", "name = 'renamed'");
+    gateway.reload_with("name = 'work'", "name = 'renamed'\nid = 'work'");
 
     let worker = PullSocket::new(&Context::new()).unwrap();
     let address = gateway.address();
@@ -334,7 +334,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     receive(1).await;
     for (batch, from, to) in [
         (2, "max_hops = 5", "max_hops = 4"),
-        (3, "name = 'renamed'", "name = 'work'"),
+        (3, "name = 'renamed'\nid = 'work'", "name = 'work'"),
     ] {
         send(batch).await;
         gateway.reload_with(from, to);

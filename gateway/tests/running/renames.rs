@@ -1,4 +1,4 @@
-//! Tests of reloads that pass the name of a route to another route.
+//! Tests of reloads that rename or edit routes, which keep their IDs.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -46,7 +46,8 @@ fn with_backlog() -> (Gateway, MqttStream, MqttStream) {
 fn backlog_does_not_capture_the_route_that_takes_its_name() {
     let (gateway, mut client, mut subscriber) = with_backlog();
     let from = "from = { listener = 'mqtt', topic = 't' }";
-    let routes = format!("name = 'a'\n{from}\n{TO_CLIENTS}\n[[route]]\nname = 'b'");
+    let routes =
+        format!("name = 'a'\nid = 'c'\n{from}\n{TO_CLIENTS}\n[[route]]\nname = 'b'\nid = 'a'");
     gateway.reload_with("name = 'a'", &routes);
     publish(&mut client, 5);
     assert_eq!(subscriber.receive(0x30).last(), Some(&5));
@@ -63,11 +64,22 @@ fn backlog_keeps_its_order_when_the_destination_is_edited() {
 }
 
 #[test]
+fn pause_belongs_to_the_id() {
+    let (gateway, _client, _subscriber) = with_backlog();
+    gateway.request("POST", "routes/a:pause");
+    gateway.reload_with("name = 'a'", "name = 'b'\nid = 'a'");
+    assert_eq!(gateway.get("routes/b")["state"], "paused");
+    gateway.reload_with("id = 'a'", "id = 'other'");
+    assert_ne!(gateway.get("routes/b")["state"], "paused");
+}
+
+#[test]
 fn route_that_takes_a_name_gets_the_retained_messages() {
     let (down, socket) = (free_address(), TcpListener::bind(free_address()).unwrap());
     let route = |name: &str, broker: &str| {
         let from = "from = { listener = 'mqtt', topic = 't' }";
-        format!("[[route]]\nname = '{name}'\n{from}\nto = {{ broker = '{broker}', qos = 1 }}\n")
+        let to = format!("to = {{ broker = '{broker}', qos = 1 }}");
+        format!("[[route]]\nname = '{name}'\nid = '{broker}'\n{from}\n{to}\n")
     };
     let broker = |name: &str, address| {
         format!("[[broker]]\nname = '{name}'\nurl = 'mqtt://{address}'\nmqtt.version = '5'\n")
@@ -90,7 +102,7 @@ async fn zeromq_subscriber_feeds_routes_that_swap_names() {
     let address = publisher.bind("tcp://127.0.0.1:*").unwrap();
     let route = |name: &str, topic: &str| {
         let to = format!("to = {{ broker = '{topic}', topic = 't' }}");
-        format!("[[route]]\nname = '{name}'\nfrom = {{ socket = 'feed' }}\n{to}\n")
+        format!("[[route]]\nname = '{name}'\nid = '{topic}'\nfrom = {{ socket = 'feed' }}\n{to}\n")
     };
     let (before, [x, y]) = (
         route("a", "x") + &route("b", "y"),
@@ -128,7 +140,7 @@ fn socket(name: &str, pattern: &str, url: impl std::fmt::Display) -> String {
 
 fn between_sockets(name: &str, from: &str, to: &str) -> String {
     let ends = format!("from = {{ socket = '{from}' }}\nto = {{ socket = '{to}' }}");
-    format!("[[route]]\nname = '{name}'\n{ends}\n")
+    format!("[[route]]\nname = '{name}'\nid = '{from}'\n{ends}\n")
 }
 
 /// Without `keys`, the PUSH socket has the same configuration before and after the swap.
@@ -198,7 +210,7 @@ async fn zeromq_pairs_keep_their_messages_when_the_directions_swap_names() {
     assert_eq!(gateway.get("brokers/near")["connects"], 1);
 }
 
-/// The edit gives `a` the ends of a removed route, and with them its dead letter and another engine.
+/// The edit gives `a` the ID of a removed route, and with them its dead letter and another engine.
 #[tokio::test(flavor = "multi_thread")]
 async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
     let peer = PairSocket::new(&Context::new()).unwrap();
@@ -207,6 +219,7 @@ async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
         format!(
             "[[route]]
             name = '{name}'
+            id = '{listener}'
             from = {{ socket = 'link' }}
             to = {{ listener = '{listener}', topic = 'copy' }}
             max_message_bytes = '8B'

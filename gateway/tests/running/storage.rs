@@ -20,7 +20,6 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     drop(client);
     assert!(!gateway.has_alarm("spool_orphaned", "out"));
 
-    gateway.edit("qos = 1", "qos = 1, topic = 't'");
     gateway.reload_with("name = 'out'", "name = 'renamed'");
     wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
     gateway.stop();
@@ -29,7 +28,7 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
 
     let broker = accept_mqtt(&socket);
-    gateway.reload_with("name = 'renamed'", "name = 'out'");
+    gateway.reload_with("name = 'renamed'", "name = 'renamed'\nid = 'out'");
     let mut broker = accept_replacement(broker, &socket);
     wait_until(|| !gateway.has_alarm("spool_orphaned", "out"));
     assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
@@ -51,21 +50,20 @@ fn with_stored_messages() -> (Gateway, TcpListener) {
 }
 
 #[test]
-fn renamed_route_takes_over_its_stored_messages() {
+fn renamed_route_keeps_its_stored_messages() {
     for restarts in [false, true] {
         let (mut gateway, socket) = with_stored_messages();
         if restarts {
             gateway.stop();
-            gateway.edit("name = 'out'", "name = 'new'");
+            gateway.edit("name = 'out'", "name = 'new'\nid = 'out'");
             gateway.start();
         } else {
-            gateway.reload_with("name = 'out'", "name = 'new'");
+            gateway.reload_with("name = 'out'", "name = 'new'\nid = 'out'");
         }
         let mut client = gateway.client("a");
         client.send(0x32, b"\0\x01t\0\x01\0newest");
         client.receive(0x40);
         wait_until(|| gateway.get("routes/new")["dead_letters"] == 1);
-        gateway.stdout_of("spool move out --to new");
         assert_eq!(gateway.stdout_of("spool list"), "");
         drop(client);
 
@@ -84,8 +82,8 @@ fn stored_messages_follow_their_route_when_its_name_is_reused() {
     for restarts in [false, true] {
         let (mut gateway, socket) = with_stored_messages();
         let old = "name = 'out'";
-        let new = "name = 'out'\nfrom = { listener = 'mqtt', topic = 'other' }\n\
-                   to = { broker = 'b', topic = 'wrong' }\n[[route]]\nname = 'new'";
+        let new = "name = 'out'\nid = 'other'\nfrom = { listener = 'mqtt', topic = 'other' }\n\
+                   to = { broker = 'b', topic = 'wrong' }\n[[route]]\nname = 'new'\nid = 'out'";
         if restarts {
             gateway.stop();
             gateway.edit(old, new);
@@ -107,10 +105,31 @@ fn stored_messages_follow_their_route_when_its_name_is_reused() {
     }
 }
 
-/// Replaces the route `out` and its stored messages by the route `new`, with another destination.
+#[test]
+fn check_and_the_alarm_print_the_id_line_that_keeps_the_state() {
+    let (gateway, _socket) = with_stored_messages();
+    assert!(!gateway.stdout_of("check").contains("id = "));
+    gateway.edit("name = 'out'", "name = 'new'");
+    let output = gateway.stdout_of("check");
+    assert!(output.contains("4 stored messages"), "{output}");
+    assert!(output.contains("id = \"out\""), "{output}");
+    gateway.edit("name = 'new'", "name = 'new'\nid = 'out'");
+    assert!(!gateway.stdout_of("check").contains("id = "));
+
+    gateway.reload_with("id = 'out'", "");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
+    let alarms = gateway.get("status")["alarms"].to_string();
+    for way in [r#"id = \"out\""#, "spool move out", "spool discard out"] {
+        assert!(alarms.contains(way), "{alarms}");
+    }
+    let route = gateway.get("routes/new");
+    assert_eq!(route["queued"], 0);
+    assert_eq!(route["dead_letters"], 0);
+}
+
+/// Replaces the route `out` and its stored messages by the route `new`.
 fn with_orphaned_spool() -> (Gateway, TcpListener) {
     let (gateway, socket) = with_stored_messages();
-    gateway.edit("qos = 1", "qos = 1, topic = 't'");
     gateway.reload_with("name = 'out'", "name = 'new'");
     wait_until(|| {
         gateway

@@ -3,11 +3,11 @@
 pub(crate) mod connector;
 mod probe;
 
-use std::fmt::Display;
 use std::sync::Arc;
 
 use tracing::error;
 use weida_bridge::adapter::setup::BrokerSetup;
+use weida_bridge::adapter::source_state::default_name;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
@@ -87,7 +87,7 @@ impl Adapter for Amqp091Broker {
     ) -> SourceCaps {
         if source.exchange.is_some() && source.queue.is_none() {
             // The gateway's ID is not known before it runs. `build` completes the name.
-            source.queue = Some(default_queue_name("ID", cx.scope.route));
+            source.queue = Some(default_name("GATEWAY", &cx.scope.route.into()));
         }
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
@@ -212,7 +212,7 @@ impl Adapter for Amqp091Broker {
                 if size > MAX_MESSAGE_BYTES {
                     report!(out, error "E007" at route.section.value("max_message_bytes"),
                         "route `{}` allows {}, but the limit for AMQP 0-9-1 is 128MiB",
-                        route.route.id, format_size(size);
+                        route.route.name, format_size(size);
                         help: "set `max_message_bytes = \"128MiB\"` or less on this route");
                 }
             }
@@ -252,12 +252,6 @@ fn binding_keys(bindings: Vec<super::Binding>) -> Vec<String> {
     keys.map(String::from).collect()
 }
 
-/// Returns the default queue of a route that subscribes to an exchange. Each gateway has its own,
-/// so that two of them do not split the messages.
-fn default_queue_name(gateway_id: impl Display, route: &str) -> String {
-    format!("weida-{gateway_id}.{route}")
-}
-
 /// Without `cx`, the names of default queues have a placeholder for the gateway's ID.
 fn connector_config(
     spec: &ComponentSpec<Amqp091Broker>,
@@ -266,12 +260,16 @@ fn connector_config(
     let (instance, sources, sinks) = (spec.instance(), spec.sources.iter(), spec.sinks.iter());
     let sources = sources.map(|end| {
         let mut config = end.config.clone();
-        if let Some(cx) = cx.filter(|_| !end.section.has("queue")) {
-            let route = cx.routes.stable_name(&end.spec.route.id);
-            config.queue = Some(default_queue_name(cx.process.gateway_id, route.as_str()));
+        let is_default = !end.section.has("queue");
+        if is_default && let Some(cx) = cx {
+            config.queue = Some(default_name(cx.process.gateway_id, &end.spec.route.id));
         }
+        let is_temporary = config
+            .declare
+            .as_ref()
+            .is_some_and(|queue| queue.exclusive || queue.auto_delete);
         QueueSource {
-            destination: end.spec.destination.clone(),
+            owns_queue: is_default && !is_temporary,
             ..QueueSource::from_config(end.spec.source_route(), &config)
         }
     });

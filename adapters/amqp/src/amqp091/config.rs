@@ -72,7 +72,7 @@ pub enum Mechanism {
 #[serde(default)]
 pub struct SourceConfig {
     /// The queue to consume. It is declared as durable if it does not exist. With `exchange`, the
-    /// default is `weida-ID.ROUTE`, with the gateway's ID and the name that the route had first.
+    /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub queue: Option<String>,
     /// An existing exchange to bind the queue to, such as `"amq.topic"`.
     pub exchange: Option<String>,

@@ -1,28 +1,26 @@
 //! Keeps stream positions in the store.
 //!
 //! ```text
-//! O hash("name", broker, route, queue)              position
-//! O hash("ends", broker URL, destination, queue)    position
+//! O H(route ID) H(queue)    position
 //! ```
 //!
-//! Both rows hold the same value. The first has the route's stable name, and survives renaming the
-//! route or editing its destination or the broker's URL. The second survives renaming the broker.
+//! An offset means nothing in a stream of the same name at another broker, so the row also records
+//! the broker's addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::warn;
-use weida_bridge::store::{Batch, MemoryStore, key_hash, record};
-use weida_bridge::{ComponentContext, RouteId, Store, StoreError};
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder, row_key};
+use weida_bridge::store::{Batch, MemoryStore, record};
+use weida_bridge::{ComponentContext, Route, RouteId, Store, StoreError};
 
 use super::{Position, StreamPosition};
 use crate::arguments::StreamOffset;
 
-const TABLE: u8 = b'O';
 const VERSION: u8 = 1;
 /// The pause between two writes. After a crash, the messages of this interval are read again.
 const SAVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,6 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Serialize, Deserialize)]
 struct PositionRow {
     position: Position,
+    /// The addresses of the broker, each with its virtual host.
+    addresses: Vec<String>,
     /// The route's `stream_offset` when the row was written. See `explicit_offset`.
     configured: Option<u64>,
 }
@@ -45,75 +45,77 @@ impl Default for VolatileStore {
     }
 }
 
-/// A value that is stored under two keys, so that it is found when one of them has changed.
-/// Without a durable store, it lasts as long as the process.
+/// The stored position of one source. Without a durable store, it lasts as long as the process.
 #[derive(Debug)]
-pub(crate) struct RowPair {
+pub(crate) struct PositionStore {
     store: Arc<dyn Store>,
-    keys: [Bytes; 2],
+    key: Bytes,
+    addresses: Vec<String>,
+    recorder: StateRecorder,
+    state: SourceState,
 }
-
-impl RowPair {
-    pub(crate) fn new(cx: &ComponentContext, first: &[&str], second: &[&str]) -> Self {
-        let key = |fields: &[&str]| {
-            let hash = key_hash(&Vec::from_iter(fields.iter().map(|field| field.as_bytes())));
-            Bytes::from([&[TABLE][..], &hash].concat())
-        };
-        let durable = cx.process.store.clone();
-        Self {
-            store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
-            keys: [key(first), key(second)],
-        }
-    }
-
-    pub(crate) async fn load<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
-        for key in &self.keys {
-            if let Some(value) = self.store.get(key.clone()).await? {
-                return record::decode(key, VERSION, &value).map(Some);
-            }
-        }
-        Ok(None)
-    }
-
-    pub(crate) async fn save<T: Serialize + Sync>(
-        &self,
-        row: Option<&T>,
-    ) -> Result<(), StoreError> {
-        let batch = self.keys.iter().fold(Batch::new(), |batch, key| match row {
-            Some(row) => batch.put(key.clone(), record::encode(key, VERSION, row)),
-            None => batch.delete(key.clone()),
-        });
-        self.store.batch(batch).await?.await
-    }
-}
-
-/// The stored position of one source.
-#[derive(Debug)]
-pub(crate) struct PositionStore(RowPair);
 
 impl PositionStore {
     pub(crate) fn new<O>(
         cx: &ComponentContext,
         broker: &crate::Broker<O>,
-        (route, destination): (&RouteId, &str),
+        route: &Route,
         queue: &str,
     ) -> Self {
-        let route = cx.routes.stable_name(route);
-        let by_name = ["name", &broker.name, route.as_str(), queue];
-        Self(RowPair::new(
-            cx,
-            &by_name,
-            &["ends", &broker.identity(), destination, queue],
-        ))
+        let durable = cx.process.store.clone();
+        let urls = broker.urls.iter();
+        Self {
+            store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
+            key: row_key(&route.id, &["stream", queue]).into(),
+            addresses: urls.map(|url| format!("{url} {}", url.path)).collect(),
+            recorder: StateRecorder::new(cx, route, &broker.name),
+            state: SourceState::Stored(format!("a position in stream {queue:?}")),
+        }
+    }
+
+    pub(crate) const fn recorder(&self) -> &StateRecorder {
+        &self.recorder
+    }
+
+    async fn load(&self) -> Result<Option<PositionRow>, StoreError> {
+        let Some(value) = self.store.get(self.key.clone()).await? else {
+            return Ok(None);
+        };
+        record::decode(&self.key, VERSION, &value).map(Some)
+    }
+
+    async fn save(&self, row: Option<&PositionRow>) -> Result<(), StoreError> {
+        let key = self.key.clone();
+        let batch = match row {
+            Some(row) => {
+                self.recorder.record(self.state.clone());
+                Batch::new().put(key, record::encode(&self.key, VERSION, row))
+            }
+            None => Batch::new().delete(key),
+        };
+        self.store.batch(batch).await?.await
+    }
+
+    /// Returns whether `row` was written for this broker, which may have gained or lost nodes.
+    fn is_same_broker(&self, row: &PositionRow) -> bool {
+        row.addresses
+            .iter()
+            .any(|address| self.addresses.contains(address))
     }
 
     /// Loads the stored position into `stream`. Returns a writer for its changes.
     pub(crate) async fn restore(self, stream: &mut StreamPosition) -> PositionWriter {
         let configured = explicit_offset(stream.configured);
         let mut changes = stream.changes.subscribe();
-        match self.0.load::<PositionRow>().await {
+        match self.load().await {
             // The operator rewinds a route by changing `stream_offset`.
             Ok(Some(row)) if configured.is_some() && configured != row.configured => {}
+            // The broker may only have moved, and then starting at the end would skip the backlog.
+            Ok(Some(row)) if !self.is_same_broker(&row) => {
+                let route = &stream.route;
+                warn!(%route, "the stream position is that of another broker URL; starting over");
+                stream.set(Some(Position::First));
+            }
             Ok(row) => stream.set(row.map(|row| row.position)),
             Err(error) => {
                 let route = &stream.route;
@@ -121,12 +123,12 @@ impl PositionStore {
                 stream.set(Some(Position::First));
             }
         }
-        // The route may have a new name or destination, whose row does not exist yet.
+        // The broker may have addresses that the row lacks.
         if stream.is_known() {
             changes.mark_changed();
         }
         PositionWriter {
-            store: self.0,
+            store: self,
             route: stream.route.clone(),
             configured,
             changes,
@@ -146,7 +148,7 @@ const fn explicit_offset(configured: Option<StreamOffset>) -> Option<u64> {
 /// Writes the changes of one position to the store.
 #[derive(Debug)]
 pub(crate) struct PositionWriter {
-    store: RowPair,
+    store: PositionStore,
     route: RouteId,
     configured: Option<u64>,
     changes: watch::Receiver<Option<Position>>,
@@ -160,6 +162,7 @@ impl PositionWriter {
             let position = *self.changes.borrow_and_update();
             let row = position.map(|position| PositionRow {
                 position,
+                addresses: self.store.addresses.clone(),
                 configured,
             });
             let result = self.store.save(row.as_ref()).await;

@@ -1,6 +1,5 @@
-use weida_bridge::{
-    ComponentContext, MemoryRouteTable, RouteTable, RouteTableError, SinkHandle, SourceHandle,
-};
+use weida_bridge::message::names::WEIDA;
+use weida_bridge::{ComponentContext, MemoryRouteTable, Route, Template};
 
 use super::*;
 use crate::{Broker, URLS};
@@ -135,12 +134,15 @@ fn source_without_a_message_resumes_at_the_time_of_its_first_start() {
 /// Starts a source, lets it read offset 5, and stops it. Returns where it started.
 async fn run(
     cx: &ComponentContext,
-    (route, destination): (&str, &str),
+    (id, hosts, queue): (&str, &str, &str),
     configured: StreamOffset,
 ) -> Option<Start> {
-    let broker = Broker::<()>::new("rabbit", URLS.parse("amqp://localhost").unwrap());
-    let store = PositionStore::new(cx, &broker, (&route.into(), destination), "log");
-    let mut stream = StreamPosition::new(route.into(), Some(configured));
+    let url = |host: &str| URLS.parse(&format!("amqp://{host}")).unwrap();
+    let mut broker = Broker::<()>::new("rabbit", url("localhost"));
+    broker.urls = hosts.split(' ').map(url).collect();
+    let route = Route::new(id.into(), Template::identity(&WEIDA));
+    let store = PositionStore::new(cx, &broker, &route, queue);
+    let mut stream = StreamPosition::new(route.name, Some(configured));
     let writer = store.restore(&mut stream).await;
     let start = subscribe(&mut stream);
     deliver(&mut stream, 5);
@@ -150,44 +152,24 @@ async fn run(
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_position_survives_edits_until_the_offset_is_changed() {
-    let (cx, stored) = (MemoryRouteTable::new().context(), Some(Start::Offset(5)));
-    for (ends, configured, expected) in [
-        (("a", "x"), StreamOffset::First, FIRST),
-        (("a", "x"), StreamOffset::First, stored),
-        (("b", "x"), StreamOffset::First, stored),
-        (("b", "y"), StreamOffset::Next, stored),
-        (("b", "y"), StreamOffset::At(2), Some(Start::Offset(2))),
-        (("c", "z"), StreamOffset::First, FIRST),
+async fn stored_position_applies_only_to_its_route_and_source() {
+    let cx = MemoryRouteTable::new().context();
+    let stored = Some(Start::Offset(5));
+    for (source, configured, expected) in [
+        (("a", "x", "log"), StreamOffset::First, FIRST),
+        (("a", "x", "log"), StreamOffset::First, stored),
+        (("b", "x", "log"), StreamOffset::First, FIRST),
+        (("a", "x", "other"), StreamOffset::First, FIRST),
+        (("a", "y x", "log"), StreamOffset::Next, stored),
+        (("a", "y", "log"), StreamOffset::Next, stored),
+        (("a", "z", "log"), StreamOffset::Next, FIRST),
+        (("a", "z/vhost", "log"), StreamOffset::Next, FIRST),
+        (
+            ("a", "z/vhost", "log"),
+            StreamOffset::At(2),
+            Some(Start::Offset(2)),
+        ),
     ] {
-        assert_eq!(run(&cx, ends, configured).await, expected, "{ends:?}");
+        assert_eq!(run(&cx, source, configured).await, expected, "{source:?}");
     }
-}
-
-/// A route table in which the routes `a` and `b` have swapped names.
-#[derive(Debug)]
-struct SwappedRoutes;
-
-impl RouteTable for SwappedRoutes {
-    fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
-        Err(RouteTableError::UnknownRoute)
-    }
-
-    fn sink(&self, _: &RouteId) -> Result<SinkHandle, RouteTableError> {
-        Err(RouteTableError::UnknownRoute)
-    }
-
-    fn stable_name(&self, route: &RouteId) -> RouteId {
-        RouteId::new(if route.as_str() == "a" { "b" } else { "a" })
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn route_does_not_skip_to_the_position_of_the_route_whose_name_it_takes() {
-    let mut cx = MemoryRouteTable::new().context();
-    run(&cx, ("a", "x"), StreamOffset::First).await;
-    cx.routes = std::sync::Arc::new(SwappedRoutes);
-    assert_eq!(run(&cx, ("a", "y"), StreamOffset::First).await, FIRST);
-    let start = run(&cx, ("b", "x"), StreamOffset::First).await;
-    assert_eq!(start, Some(Start::Offset(5)));
 }

@@ -29,7 +29,8 @@ async fn message_is_accepted_only_after_the_route_delivers_it() {
     assert_eq!(attach.role, Role::Receiver);
     assert_eq!(attach.snd_settle_mode, SenderSettleMode::Unsettled);
     // Some brokers confuse a sender and a receiver of the same name.
-    assert_eq!(&*attach.name, "weida-gateway.in.receiver");
+    assert!(attach.name.starts_with("weida-gateway.in."));
+    assert!(attach.name.ends_with(".receiver"));
     let id = peer.send(link, &message("eu.new", "1")).await;
     let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
     assert_eq!(

@@ -133,6 +133,7 @@ impl Harness {
         add_retrying_route(&route_table, "other");
         let mut other = config.1[0].clone();
         other.route.id = RouteId::new("other");
+        other.route.name = RouteId::new("other");
         config.1.push(other);
         let sources = ["r", "other"].map(|name| route_table.source(&name.into()).unwrap());
         (Self::start(route_table, config, |_| {}).await, sources)

@@ -193,8 +193,6 @@ pub struct SourceCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
-    /// Whether the source uses [`stable_name`](crate::RouteTable::stable_name).
-    pub needs_stable_name: bool,
     /// Whether every shard of a cluster can run this source, and receives a share of the messages.
     /// A [sharded](super::Adapter::SHARDED) listener always can.
     pub parallel: Support,
@@ -240,7 +238,6 @@ impl SourceCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
-            needs_stable_name: false,
             parallel: Support::No("the source exists only once"),
             losses: Vec::new(),
         }

@@ -156,9 +156,7 @@ impl AnyAdapter {
         let adapter_instances: Vec<&AnyInstance> = adapter_instances.collect();
         let ends: Vec<_> = ends.iter().filter(|end| end.end.adapter == *self).collect();
         let groups = match self.shared {
-            true if adapter_instances.is_empty() && !ends.iter().any(|end| end.enabled) => {
-                Vec::new()
-            }
+            true if adapter_instances.is_empty() && ends.is_empty() => Vec::new(),
             true => vec![&adapter_instances[..]],
             false => adapter_instances.chunks(1).collect(),
         };
@@ -341,8 +339,6 @@ pub struct RouteEnd<'a> {
     pub end: &'a AnyEnd,
     /// The route.
     pub spec: &'a Arc<RouteSpec>,
-    /// Whether the route is enabled.
-    pub enabled: bool,
 }
 
 impl RouteEnd<'_> {
@@ -778,11 +774,9 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
         out: &mut Diagnostics,
     ) -> Vec<Arc<dyn DynSpec>> {
         let spec = |group: &&[&AnyInstance]| {
-            let ends_of = |end, enabled| {
+            let ends_of = |end| {
                 ends.iter().filter(move |route| {
-                    route.end.end == end
-                        && route.enabled == enabled
-                        && (A::SHARED || route.end.instance == group[0].name)
+                    route.end.end == end && (A::SHARED || route.end.instance == group[0].name)
                 })
             };
             let applies = |rule: &&AclRule| {
@@ -800,9 +794,8 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
                     .iter()
                     .filter_map(|instance| instance.downcast().cloned())
                     .collect(),
-                sources: ends_of(End::Source, true).map(|end| end.typed()).collect(),
-                disabled_sources: ends_of(End::Source, false).map(|end| end.typed()).collect(),
-                sinks: ends_of(End::Sink, true).map(|end| end.typed()).collect(),
+                sources: ends_of(End::Source).map(|end| end.typed()).collect(),
+                sinks: ends_of(End::Sink).map(|end| end.typed()).collect(),
                 acl: acl.iter().filter(applies).cloned().collect(),
                 settings: Arc::clone(settings),
             }

@@ -49,15 +49,6 @@ pub trait RouteTable: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Returns the name under which a source keeps its state, at the broker or in the store. It is
-    /// the name that the route had first, and no other route has it.
-    ///
-    /// Returns `route` unless the source [needs this](super::SourceCaps::needs_stable_name), and for
-    /// a route that runs on several shards.
-    fn stable_name(&self, route: &RouteId) -> RouteId {
-        route.clone()
-    }
-
     /// Returns the counters of a route. All configurations that share an engine share them too.
     fn stats(&self, _route: &RouteId) -> Arc<RouteStats> {
         Arc::default()

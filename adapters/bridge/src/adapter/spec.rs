@@ -97,9 +97,6 @@ pub struct ComponentSpec<A: Adapter> {
     pub instances: Vec<Instance<A>>,
     /// The routes that have this component as their source, in file order.
     pub sources: Vec<RouteEndSpec<A::Source>>,
-    /// The disabled routes that have this component as their source. They still own their queues
-    /// and subscriptions at the broker.
-    pub disabled_sources: Vec<RouteEndSpec<A::Source>>,
     /// The routes that have this component as their sink, in file order.
     pub sinks: Vec<RouteEndSpec<A::Sink>>,
     /// The ACL rules that apply to the component's listeners and can match their principals, in
@@ -156,9 +153,6 @@ pub struct RouteSpec {
     pub source: SourceCaps,
     /// The capabilities of the route's sink.
     pub sink: SinkCaps,
-    /// An opaque identifier of the destination. It differs between routes with different `to`
-    /// tables.
-    pub destination: String,
     /// Whether the file sets `delivery = "at-most-once"`.
     pub accepts_loss: bool,
     /// Whether the file sets `max_message_bytes`.
@@ -250,7 +244,7 @@ pub struct ListenerAddresses {
 /// Information about a route that is available while one of its ends is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct EndScope<'a> {
-    /// The route's name.
+    /// The route's ID.
     pub route: &'a str,
     /// Whether the route carries requests. False until the [`Exchange`](super::Exchange) of both
     /// ends is known.
@@ -337,7 +331,6 @@ impl<A: Adapter> Clone for ComponentSpec<A> {
         Self {
             instances: self.instances.clone(),
             sources: self.sources.clone(),
-            disabled_sources: self.disabled_sources.clone(),
             sinks: self.sinks.clone(),
             acl: self.acl.clone(),
             settings: Arc::clone(&self.settings),

@@ -27,8 +27,11 @@ pub use self::replies::{ReplyPolicy, ReplyRefused, WrittenNames};
 /// The settings of a route that its source and its sink need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// The route's name.
+    /// Identifies the route across reloads and restarts. Use it to get the route's handles, and for
+    /// everything that is stored or that a broker remembers.
     pub id: RouteId,
+    /// The name that operators see in logs, errors and metrics. It can change at any reload.
+    pub name: RouteId,
     /// Whether the route carries requests, whose replies go back to the source.
     pub is_request: bool,
     /// The delivery guarantee.
@@ -134,6 +137,7 @@ impl Route {
     #[must_use]
     pub fn new(id: RouteId, topic: Template) -> Self {
         Self {
+            name: id.clone(),
             id,
             is_request: false,
             delivery: DeliveryClass::AtLeastOnce,
@@ -269,7 +273,7 @@ impl Route {
     /// See [`ReplyPolicy::check`].
     pub fn check_reply_address(&self, address: &str, name: &str) -> Result<(), ReplyRefused> {
         self.replies.check(address, name).inspect_err(|error| {
-            warn!(route = %self.id, address = ?Untrusted(address), %error, "request rejected");
+            warn!(route = %self.name, address = ?Untrusted(address), %error, "request rejected");
         })
     }
 
@@ -308,7 +312,7 @@ impl Route {
     /// Logs that a message was rejected for its name, and returns the cause to drop it with.
     #[must_use]
     pub fn reject_reserved(&self, error: &ReservedNameError) -> DropCause {
-        warn!(route = %self.id, %error, "message rejected: destination name is reserved");
+        warn!(route = %self.name, %error, "message rejected: destination name is reserved");
         DropCause::BadName
     }
 }

@@ -18,12 +18,6 @@ impl Engine {
         SpoolLock(self.clone())
     }
 
-    /// Returns whether a [`SpoolLock`] exists.
-    #[must_use]
-    pub fn is_spool_locked(&self) -> bool {
-        self.lock().core.spool_locks > 0
-    }
-
     /// Returns the filter of the latest configuration.
     #[must_use]
     pub fn filter(&self) -> Option<Arc<dyn RouteFilter>> {

@@ -67,7 +67,8 @@ const ENTRY_OVERHEAD: usize = 512;
 /// The state of one route.
 #[derive(Debug)]
 pub(crate) struct RouteCore {
-    id: RouteId,
+    /// The route's name, for logs.
+    pub(crate) name: RouteId,
     settings: RouteSettings,
     /// The number of the active configuration, which also identifies its sink. 0 before the first
     /// activation.
@@ -329,12 +330,12 @@ enum DeadLetterStep {
 
 impl RouteCore {
     /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
-    pub(crate) fn new(id: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
+    pub(crate) fn new(name: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
         let mut counters = Counters::default();
         let found = spool.clone().unwrap_or_default();
         (counters.received, counters.received_bytes) = (found.messages, found.bytes);
         Self {
-            id,
+            name,
             settings: RouteSettings::default(),
             epoch: 0,
             sink: SinkState::default(),

@@ -3,18 +3,18 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The name of a configured route. Cloning is cheap.
+/// The [ID](crate::Route::id) or the [name](crate::Route::name) of a route. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RouteId(Arc<str>);
 
 impl RouteId {
-    /// Creates an ID from the configured name.
+    /// Wraps the configured text.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self(Arc::from(name))
     }
 
-    /// Returns the name. It comes from the configuration, so it is safe as a metric label.
+    /// Returns the text. It comes from the configuration, so it is safe as a metric label.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

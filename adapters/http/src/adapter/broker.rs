@@ -116,7 +116,7 @@ impl Adapter for HttpBroker {
             let handle = cx.sink(&route.id)?;
             let encoder = RequestEncoder::new(&server, &end.config, route);
             let sink = RouteSink::new(handle, encoder, &end.config, end.spec.ordering);
-            routes.push((Some(end.spec.route.id.clone()), Some(sink)));
+            routes.push((Some(end.spec.route.name.clone()), Some(sink)));
         }
         if routes.is_empty() {
             // A broker without routes still reports whether it can be reached.

@@ -20,14 +20,14 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use krafka::TopicInfo;
-use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
+use weida_bridge::SourceHandle;
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder, default_name};
 use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
 use weida_bridge::metrics::{Counter, MetricsScope};
-use weida_bridge::{GatewayId, SourceHandle};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;
@@ -36,31 +36,20 @@ use super::ReportedState;
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted};
 use crate::config::SourceConfig;
 use crate::metrics::{ASSIGNMENTS, RECORDS_LOST};
-use crate::state::group::Reader;
 
 const JOINING: Disconnect = Disconnect::new(
     DisconnectKind::Stalled,
     "waiting to join the consumer group",
 );
 
-/// Describes a route for the choice of its default group.
-pub(crate) fn reader(endpoint: &RouteEndSpec<SourceConfig>) -> Reader {
-    let (broker, destination) = (&endpoint.instance, &endpoint.spec.destination);
-    let digest = Sha256::digest(format!("{broker} {destination}"));
-    Reader {
-        route: endpoint.spec.route.id.as_str().to_owned(),
-        destination: data_encoding::HEXLOWER.encode(&digest[..4]),
-    }
-}
-
 /// The source of one route.
 pub(crate) struct Source {
     handle: SourceHandle,
     broker: Arc<Broker>,
-    /// Has a `group` once the default one has been chosen.
     config: SourceConfig,
-    reader: Reader,
-    gateway_id: GatewayId,
+    /// The configured group, or the default one.
+    group: String,
+    recorder: StateRecorder,
     state: ReportedState,
     assignments: Counter,
     records_lost: Counter,
@@ -92,28 +81,28 @@ impl Source {
         broker: &Arc<Broker>,
         endpoint: &RouteEndSpec<SourceConfig>,
     ) -> Result<Self, ComponentError> {
-        let route = &endpoint.spec.route.id;
-        let labels = [("broker", &*broker.name), ("route", route.as_str())];
+        let route = &endpoint.spec.route;
+        let labels = [("broker", &*broker.name), ("route", route.name.as_str())];
         let metrics = cx.metrics.child().with_labels(&labels);
+        let group = match &endpoint.config.group {
+            Some(group) => group.clone(),
+            None => default_name(cx.process.gateway_id, &route.id),
+        };
         let target = format!(
-            "broker {:?}, topic {:?}",
+            "broker {:?}, topic {:?}, group {group:?}",
             broker.name, endpoint.config.topic
         );
-        let mut source = Self {
-            handle: cx.source(route)?,
+        Ok(Self {
+            handle: cx.source(&route.id)?,
             broker: Arc::clone(broker),
             config: endpoint.config.clone(),
-            reader: reader(endpoint),
-            gateway_id: cx.process.gateway_id,
+            group,
+            recorder: StateRecorder::new(cx, route, &broker.name),
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
             records_lost: metrics.counter(&RECORDS_LOST),
             _metrics: metrics,
-        };
-        if let Some(group) = &endpoint.config.group {
-            source.set_group(group);
-        }
-        Ok(source)
+        })
     }
 
     pub(crate) const fn records_lost(&self) -> &Counter {
@@ -127,21 +116,6 @@ impl Source {
         }
     }
 
-    fn set_group(&mut self, group: &str) {
-        self.state.target += &format!(", group {group:?}");
-        self.config.group = Some(group.to_owned());
-    }
-
-    async fn group(&mut self, client: &Client) -> Result<String, Disconnect> {
-        if let Some(group) = &self.config.group {
-            return Ok(group.clone());
-        }
-        let group =
-            group::default_name(client, self.gateway_id, &self.config, &self.reader).await?;
-        self.set_group(&group);
-        Ok(group)
-    }
-
     /// Reads records until the client fails or must stop.
     pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
         let topic = &*self.config.topic.clone();
@@ -153,14 +127,11 @@ impl Source {
                 disconnect = interrupted(link) => disconnect,
             }
         });
-        let group = tokio::select! {
-            group = self.group(client) => group,
-            disconnect = &mut failure => return disconnect,
-        };
-        let group = match &group {
-            Ok(group) => group,
-            Err(disconnect) => return disconnect.clone(),
-        };
+        let group = &*self.group.clone();
+        if self.config.group.is_none() {
+            let state = SourceState::AtBroker(format!("consumer group {group:?}"));
+            self.recorder.record(state);
+        }
         let ((on_ends, ends), stop) = (watch::channel(Ends::default()), CancellationToken::new());
         let mut session = Session {
             client,

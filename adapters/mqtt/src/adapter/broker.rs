@@ -11,7 +11,6 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
 use weida_bridge::engine::Overflow;
-use weida_bridge::store::key_hash;
 use weida_bridge::{Adapter, Component, ComponentContext, DeliveryClass, Route, report};
 use weida_net::{BrokerUrl, check};
 
@@ -289,10 +288,6 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
             && spec.settings.store_is_durable
             && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
         needs_sink_session: needs_sink_session(&source.spec, spec),
-        destination: {
-            let [a, b, c, d, ..] = key_hash(&[source.spec.destination.as_bytes()]);
-            u32::from_be_bytes([a, b, c, d])
-        },
         filters: widest(&filter::parse_all(
             &source.config.topic,
             source.config.shared.as_deref(),

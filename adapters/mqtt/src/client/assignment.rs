@@ -14,16 +14,14 @@
 //! | *added* ones | `ID-session-2`, `ID-session-3`, ... | sources that fit no other session |
 //!
 //! The broker holds a route's backlog in its session, so a route is placed only once. It then
-//! stays, whatever happens to its name, filters or `overflow`. The exception is a route that starts
-//! to read what a sink publishes: it moves to a configured session, where echoes are recognized.
+//! stays as long as its ID does, whatever happens to its other keys. The exception is a route that
+//! starts to read what a sink publishes: it moves to a configured session, where echoes are
+//! recognized.
 
-use std::cmp::Reverse;
-
-use weida_bridge::GatewayId;
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::{GatewayId, RouteId};
 
 use crate::broker::store::StoredSession;
-use crate::broker::store::rows::ReaderRow;
 use crate::codec::{ClientId, TopicFilter};
 use crate::config::client::{Broker, BrokerSource, ClientConfig};
 use crate::config::{VersionChoice, intersects};
@@ -52,25 +50,7 @@ pub(super) struct SessionAssignment {
 struct RouteSubscription {
     session: usize,
     filter: TopicFilter,
-    /// `None` if an earlier build stored it. Any number of routes may then have used it.
-    reader: Option<ReaderRow>,
-}
-
-impl RouteSubscription {
-    fn overlaps(&self, source: &BrokerSource) -> bool {
-        let mut filters = source.filters.iter();
-        filters.any(|filter| intersects(filter.pattern(), self.filter.pattern()))
-    }
-
-    /// Returns the evidence that `source` is the route that had this subscription, strongest
-    /// first, or `None` if the two are unrelated.
-    fn similarity(&self, source: &BrokerSource) -> Option<[bool; 5]> {
-        let (reader, overlaps) = (self.reader.as_ref(), self.overlaps(source));
-        let name = reader.is_some_and(|reader| reader.route == source.route.id.as_str());
-        let destination = reader.is_some_and(|reader| reader.destination == source.destination);
-        let filter = source.filters.contains(&self.filter);
-        (overlaps || name).then_some([overlaps, name && destination, filter, destination, name])
-    }
+    route: RouteId,
 }
 
 /// The kinds of reader that a session has.
@@ -135,12 +115,10 @@ impl SessionAssignment {
                 let Ok(filter) = TopicFilter::parse(&row.filter) else {
                     continue;
                 };
-                let unknown = row.readers.is_empty().then_some(None);
-                let readers = row.readers.iter().cloned().map(Some).chain(unknown);
-                subscriptions.extend(readers.map(|reader| RouteSubscription {
+                subscriptions.extend(row.readers.iter().map(|route| RouteSubscription {
                     session,
                     filter: filter.clone(),
-                    reader,
+                    route: RouteId::new(route),
                 }));
             }
         }
@@ -215,7 +193,7 @@ impl SessionAssignment {
                 .extend(filters.map(|filter| RouteSubscription {
                     session: owner,
                     filter: filter.clone(),
-                    reader: Some(source.reader_row()),
+                    route: source.route.id.clone(),
                 }));
         }
         Ok(routes)
@@ -293,34 +271,16 @@ impl SessionAssignment {
         Ok(owners.into_iter().flatten().collect())
     }
 
-    /// Returns the session in which each source subscribed before, possibly under another name or
-    /// with other filters.
+    /// Returns the session in which each source subscribed before, possibly with other filters.
     fn previous_sessions(&self, sources: &[BrokerSource]) -> Vec<Option<usize>> {
-        let mut pairs = Vec::new();
-        for (index, source) in sources.iter().enumerate() {
-            for (position, old) in self.subscriptions.iter().enumerate() {
-                // Earlier builds assigned routes with equal filters round-robin.
-                let is_round_robin = old.session == index % self.configured;
-                let score = old.similarity(source).map(|score| (score, is_round_robin));
-                pairs.extend(score.map(|score| (Reverse(score), index, position)));
-            }
-        }
-        pairs.sort_unstable();
-        let mut sessions = vec![None; sources.len()];
-        let mut is_taken = vec![false; self.subscriptions.len()];
-        for (_, index, position) in pairs {
-            if sessions[index].is_some() || is_taken[position] {
-                continue;
-            }
-            let best = &self.subscriptions[position];
-            sessions[index] = Some(best.session);
-            if best.reader.is_some() {
-                for (old, is_taken) in self.subscriptions.iter().zip(&mut is_taken) {
-                    *is_taken |= old.reader == best.reader && old.overlaps(&sources[index]);
-                }
-            }
-        }
-        sessions
+        let previous_session = |source: &BrokerSource| {
+            let own = self
+                .subscriptions
+                .iter()
+                .find(|old| old.route == source.route.id)?;
+            Some(own.session)
+        };
+        sources.iter().map(previous_session).collect()
     }
 
     fn add_session(&mut self) -> Result<(), ComponentError> {

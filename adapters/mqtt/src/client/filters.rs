@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use super::subscriptions::Replacement;
 use crate::broker::session::JournalToken;
 use crate::broker::store::BrokerRows;
-use crate::broker::store::rows::{FilterRow, ReaderRow};
+use crate::broker::store::rows::FilterRow;
 use crate::codec::{SubscribeOptions, TopicFilter};
 use crate::routes::client::subscription_id;
 
@@ -40,7 +40,7 @@ struct SessionFilter {
     removed: bool,
     /// Higher for a filter that was added later. See [`SessionFilters::generation`].
     generation: Option<u32>,
-    readers: Vec<ReaderRow>,
+    readers: Vec<String>,
 }
 
 impl SessionFilter {
@@ -193,7 +193,7 @@ impl SessionFilters {
     }
 
     /// Records which routes read each filter. Nothing waits for this write.
-    pub(super) fn set_readers(&mut self, readers: impl Fn(&TopicFilter) -> Vec<ReaderRow>) {
+    pub(super) fn set_readers(&mut self, readers: impl Fn(&TopicFilter) -> Vec<String>) {
         for entry in self.filters.iter_mut().filter(|entry| !entry.removed) {
             let readers = readers(&entry.filter);
             if entry.readers != readers {

@@ -100,8 +100,6 @@ pub struct BrokerSource {
     pub spills: bool,
     /// Whether the route must share the session of the sinks to recognize their messages.
     pub needs_sink_session: bool,
-    /// A hash of the route's destination.
-    pub destination: u32,
 }
 
 impl BrokerSource {
@@ -116,7 +114,6 @@ impl BrokerSource {
             is_two_way: false,
             spills: false,
             needs_sink_session: false,
-            destination: 0,
         }
     }
 }

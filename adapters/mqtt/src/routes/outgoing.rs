@@ -133,7 +133,7 @@ impl PublishConverter {
         } = headers::from_envelope(envelope, now);
         if omitted > 0 {
             debug!(
-                route = %self.route.id,
+                route = %self.route.name,
                 left_out = omitted,
                 "omitted properties that are not valid in MQTT"
             );

@@ -54,7 +54,7 @@ pub(super) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
     };
     let mut report = |route: &RouteSpec, found: Result<Option<CheckResult>, Disconnect>| {
         let found = found.unwrap_or_else(|disconnect| Some(Err(disconnect.into())));
-        let route = Some(route.route.id.clone());
+        let route = Some(route.route.name.clone());
         results.extend(found.map(|result| ProbeResult { route, result }));
     };
     for endpoint in &spec.sources {

@@ -1,10 +1,7 @@
 //! Configuration of a NATS source: the keys of a route's `from` table.
 
-use std::sync::Arc;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use smart_default::SmartDefault;
 use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::config::{
@@ -45,7 +42,7 @@ pub struct SourceConfig {
     /// The JetStream stream to read.
     pub stream: Option<String>,
     /// With `stream`: a durable pull consumer. Gateways that name the same one share its messages.
-    /// The default is a consumer of this route and gateway.
+    /// The default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub consumer: Option<String>,
     /// With `stream`: the subjects with which the stream is created if it does not exist.
     pub stream_subjects: OneOrMany<Subject>,
@@ -76,9 +73,6 @@ pub struct SourceConfig {
     pub batch: Count<1, 2048>,
     /// Without `stream`: allows subjects that match `$SYS.>`, `$JS.>` or reply inboxes.
     pub allow_system: bool,
-    /// All routes that read the stream through a default consumer.
-    #[serde(skip)]
-    pub(crate) stream_readers: Arc<[StreamReader]>,
 }
 
 /// Whether the gateway manages a consumer.
@@ -100,32 +94,6 @@ pub enum Start {
     First,
     /// After the last message of the stream.
     New,
-}
-
-/// A route that reads a stream through a default consumer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct StreamReader {
-    pub(crate) route: Box<str>,
-    /// A digest of the route's destination. It only helps to recognize renamed routes, so it may
-    /// change with a release.
-    pub(crate) destination: Box<str>,
-    /// The filter subjects, sorted. Empty for the whole stream.
-    pub(crate) filters: Vec<Subject>,
-}
-
-impl StreamReader {
-    pub(crate) fn new(endpoint: &RouteEndSpec<SourceConfig>) -> Self {
-        let digest = Sha256::digest(format!(
-            "{} {}",
-            endpoint.instance, endpoint.spec.destination
-        ));
-        let digest = u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
-        Self {
-            route: endpoint.spec.route.id.as_str().into(),
-            destination: format!("{digest:08x}").into(),
-            filters: endpoint.config.distinct_subjects(),
-        }
-    }
 }
 
 impl SourceConfig {
@@ -291,7 +259,7 @@ pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Di
             && let Some(other) = sources[..index].iter().find(shares_consumer)
         {
             report!(out, error "E056" at endpoint.section.value("consumer"),
-                "route `{}` reads consumer `{consumer}` with other subjects", other.spec.route.id;
+                "route `{}` reads consumer `{consumer}` with other subjects", other.spec.route.name;
                 help: "name another consumer here, or remove `consumer` and `provision`");
         }
         if config.stream.is_some() && endpoint.spec.max_in_flight > MAX_UNACKNOWLEDGED {

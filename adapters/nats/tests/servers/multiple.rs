@@ -1,9 +1,5 @@
 //! Tests of routes with several subjects, and of several routes on one stream.
 
-use serde_json::json;
-use sha2::{Digest, Sha256};
-use weida_bridge::{MemoryRouteTable, Outcome};
-
 use crate::fixture::{
     Fixture, Server, Table, Version, broker_config, connect_client, next, stream_source,
     subject_source, warm_up,
@@ -13,7 +9,7 @@ use crate::with_both;
 
 with_both! {
     message_matching_several_core_subjects_is_forwarded_once;
-    default_consumers_of_an_earlier_release_are_adopted;
+    position_is_not_applied_to_another_route_or_other_subjects;
 }
 
 async fn message_matching_several_core_subjects_is_forwarded_once(version: Version) {
@@ -54,36 +50,20 @@ async fn message_matching_several_stream_filters_is_forwarded_once() {
     assert_eq!(probe.seen(), 3);
 }
 
-/// An earlier gateway release may have recorded a different destination digest in the consumer's
-/// description.
-async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
+async fn position_is_not_applied_to_another_route_or_other_subjects(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    for payload in ["1", "2", "3"] {
-        client.stream_publish("orders.new", payload).await;
+    for subject in ["orders.a", "orders.b"] {
+        client.stream_publish(subject, subject).await;
     }
-    let route_table = MemoryRouteTable::new();
-    let gateway = route_table.context().process.gateway_id;
-    let routes = [("a", 2), ("b", 3)];
-    for (route, start) in routes {
-        let digest = u32::from_be_bytes(*Sha256::digest(route).first_chunk().unwrap());
-        let name = format!("weida-{gateway}-{digest:08x}");
-        let config = json!({
-            "durable_name": name,
-            "description": format!("route {route} to 0123abcd"),
-            "ack_policy": "explicit",
-            "deliver_policy": "by_start_sequence",
-            "opt_start_seq": start,
-        });
-        let request = json!({ "stream_name": "ORDERS", "config": config });
-        let create = format!("CONSUMER.DURABLE.CREATE.ORDERS.{name}");
-        client.api(&create, request).await;
+    for (id, subject) in [
+        ("in.1", "orders.b"),
+        ("in.2", "orders.b"),
+        ("in.2", "orders.a"),
+    ] {
+        let from = Table::new(&format!("stream = 'ORDERS'\nsubject = '{subject}'"));
+        let (fixture, probe) =
+            Fixture::with_source(&broker_config(&server), stream_source(id, from));
+        assert_eq!(next(&probe).await.payload, subject);
+        fixture.stop().await;
     }
-    let probes = routes.map(|(route, _)| route_table.add_ingress(route, Outcome::Receipt));
-    let sources = routes.map(|(route, _)| stream_source(route, Table::new("stream = 'ORDERS'")));
-    let fixture = Fixture::reading(&server, route_table, sources.into());
-    for (probe, (_, start)) in probes.iter().zip(routes) {
-        assert_eq!(next(probe).await.payload, start.to_string());
-    }
-    fixture.stop().await;
-    assert_eq!(client.api("INFO", json!({})).await["consumers"], 2);
 }

@@ -55,7 +55,6 @@ impl TestEndpoint {
         let spec = RouteSpec {
             source: SourceCaps::new(&NATS),
             sink: SinkCaps::new(&NATS),
-            destination: "test".to_owned(),
             accepts_loss: route.delivery == DeliveryClass::AtMostOnce,
             sets_max_message_bytes: false,
             sets_on_unroutable: false,
@@ -103,7 +102,6 @@ pub(crate) fn spec(
     };
     reader.finish(out);
     let mut specs = [ComponentSpec {
-        disabled_sources: Vec::new(),
         instances: vec![instance],
         sources: sources
             .into_iter()

@@ -30,6 +30,10 @@ impl WeidaRoute {
         &self.spec.route.id
     }
 
+    pub(crate) fn name(&self) -> &RouteId {
+        &self.spec.route.name
+    }
+
     pub(crate) fn spec(&self) -> &RouteSpec {
         &self.spec
     }

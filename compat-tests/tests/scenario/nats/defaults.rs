@@ -59,8 +59,10 @@ impl Fixture {
              [admin]\nbind = \"127.0.0.1:{admin}\"\n"
         );
         for (name, from, to) in routes {
-            config +=
-                &format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n");
+            // `NAME=ID` stands for a route that was renamed.
+            let (name, id) = name.split_once('=').unwrap_or((name, name));
+            config += &format!("[[route]]\nname = '{name}'\nid = '{id}'\n");
+            config += &format!("from = {{ {from} }}\nto = {{ {to} }}\n");
         }
         config
     }
@@ -121,8 +123,11 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
     let edits: [&[Route<'_>]; 4] = [
         &[("one", narrow, to_a), ("two", narrow, to_b)],
         &[("two", narrow, to_b)],
-        &[("b", narrow, to_b), ("a", narrow, to_a)],
-        &[("wide", FROM_STREAM, to_a), ("b", FROM_STREAM, to_b)],
+        &[("one=two", narrow, to_b), ("two=one", narrow, to_a)],
+        &[
+            ("wide=one", FROM_STREAM, to_a),
+            ("b=two", FROM_STREAM, to_b),
+        ],
     ];
     for (routes, round) in edits.into_iter().zip(0..) {
         fixture
@@ -151,6 +156,25 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
     fixture
         .wait_for_consumers(|consumers| consumers.len() == 4)
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_id_starts_over_and_the_old_consumer_is_an_alarm() {
+    let fixture = Fixture::new().await;
+    fixture.client.create_stream("A", &["a.>"]).await;
+    let to = "broker = 'n', subject = 'a.x', expect_stream = 'A'";
+    fixture.publish("in.x", numbers(0..10)).await;
+    let gateway = fixture.start(&[("old", FROM_STREAM, to)]).await;
+    fixture.client.wait_for_count("A", 10).await;
+    stop(gateway).await;
+
+    let gateway = fixture.start(&[("new", FROM_STREAM, to)]).await;
+    fixture.client.wait_for_count("A", 20).await;
+    let find_alarm = || async {
+        let status = http_get(&gateway.admin, "/api/v1/status").await;
+        status.find(r#"-old\" of stream \"IN\" at broker"#)
+    };
+    assert!(eventually_some(find_alarm, TIMEOUT).await.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -68,7 +68,7 @@ impl DeadLetterView {
     }
 
     fn new(route: &RouteHandle, dead_letter: StoredDeadLetter, with_payload: bool) -> Self {
-        let route = route.id().as_str();
+        let route = route.name().as_str();
 
         let (text, hex) = match std::str::from_utf8(&dead_letter.payload) {
             _ if !with_payload => (None, None),
@@ -136,7 +136,7 @@ pub(super) fn store_error(error: &StoreError) -> Problem {
 
 fn dead_letter_queue(route: &RouteHandle) -> Result<&Arc<DeadLetterQueue>, Problem> {
     let queue = route.dead_letters();
-    queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.id().as_str()))
+    queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.name().as_str()))
 }
 
 /// Splits a dead letter ID into route name and number.
@@ -163,8 +163,11 @@ pub(in crate::admin) async fn list(
         None => state.routes().to_vec(),
     };
     let from = paging.cursor().map(parse_id).transpose()?;
-    let start =
-        from.and_then(|(name, _)| routes.iter().position(|route| route.id().as_str() == name));
+    let start = from.and_then(|(name, _)| {
+        routes
+            .iter()
+            .position(|route| route.name().as_str() == name)
+    });
     let (mut items, limit) = (Vec::new(), paging.limit());
     let (mut has_more, mut bytes) = (false, 0);
     'routes: for (index, route) in routes.iter().enumerate().skip(start.unwrap_or(0)) {
@@ -326,11 +329,11 @@ async fn apply(
         other => return Err(Problem::unknown("dead letter action", other)),
     };
     info!(
-        code = "ADM005", route = %route.id(), action, messages, by = %caller,
+        code = "ADM005", route = %route.name(), action, messages, by = %caller,
         "operator replayed or discarded dead letters"
     );
     let event = format!("deadletter-{action}");
-    let details = json!({ "route": route.id().as_str(), "messages": messages });
+    let details = json!({ "route": route.name().as_str(), "messages": messages });
     caller.audit(state, &event, details);
     Ok(Done { messages })
 }

@@ -46,7 +46,7 @@ pub(in crate::admin) async fn history(
     };
     let routes = state.routes();
     let histories = routes.iter().map(|route| RouteHistory {
-        route: route.id().as_str().to_owned(),
+        route: route.name().as_str().to_owned(),
         track: state.monitor().series(route.id(), range),
     });
     Json(History {

@@ -26,6 +26,8 @@ use crate::route::RouteHandle;
 pub(crate) struct RouteView {
     /// Route name.
     pub(crate) name: String,
+    /// The ID to which the route's state belongs.
+    id: String,
     /// The shard, in a cluster with several.
     #[serde(skip_serializing_if = "Option::is_none")]
     shard: Option<usize>,
@@ -129,7 +131,7 @@ impl RouteView {
     /// stored.
     fn disabled(state: &GatewayState, config: &RouteConfig) -> Self {
         let mut orphans = state.orphans().into_iter();
-        let stored = orphans.find(|(name, _)| name == config.route.id.as_str());
+        let stored = orphans.find(|(id, _)| id == config.route.id.as_str());
         Self {
             reason: stored.map(|(_, text)| text),
             shard: state.shard(),
@@ -141,7 +143,8 @@ impl RouteView {
     fn from_config(config: &RouteConfig) -> Self {
         let route = &config.route;
         Self {
-            name: route.id.as_str().to_owned(),
+            name: route.name.as_str().to_owned(),
+            id: route.id.to_string(),
             definition: config.definition(),
             direction: config.direction().to_owned(),
             pattern: config.pattern().to_string(),
@@ -277,14 +280,14 @@ fn find_disabled(state: &GatewayState, name: &str) -> Option<RouteConfig> {
     let config = state.config()?;
     let mut routes = config.disabled_routes.iter();
     routes
-        .find(|config| config.route.id.as_str() == name)
+        .find(|config| config.route.name.as_str() == name)
         .cloned()
 }
 
 /// Finds a running route.
 pub(crate) fn find(state: &GatewayState, name: &str) -> Result<Arc<RouteHandle>, Problem> {
     let routes = state.routes();
-    let found = routes.iter().find(|route| route.id().as_str() == name);
+    let found = routes.iter().find(|route| route.name().as_str() == name);
     found
         .cloned()
         .ok_or_else(|| match find_disabled(state, name) {
@@ -368,14 +371,14 @@ async fn set_paused(
     };
     if changed {
         info!(
-            code = "ADM003", route = %route.id(), paused, by = %caller,
+            code = "ADM003", route = %route.name(), paused, by = %caller,
             "operator paused or resumed a route"
         );
     }
     caller.audit(
         state,
         event,
-        serde_json::json!({ "route": route.id().as_str(), "changed": changed }),
+        serde_json::json!({ "route": route.name().as_str(), "changed": changed }),
     );
     save_pause(state, route, paused).await?;
     Ok(Json(RouteView::new(state, route, Instant::now())))

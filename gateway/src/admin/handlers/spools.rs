@@ -17,16 +17,16 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::monitor::GatewayState;
-use crate::route::{Orphan, OrphanError};
+use crate::route::registry::RouteRegistry;
+use crate::route::{Orphan, OrphanError, OwnedState};
 use crate::storage::{MessageRow, RouteStorage};
 
-/// The stored messages of a route that is disabled or not configured.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct OrphanedSpool {
-    /// Route name.
-    route: String,
-    /// Number of spooled messages and dead letters.
-    messages: u64,
+/// The selection of a list.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ListQuery {
+    /// Whether to include the running routes. Default: false.
+    running: Option<bool>,
 }
 
 /// A spooled message or a dead letter.
@@ -95,25 +95,34 @@ fn problem(name: &str, error: &OrphanError) -> Problem {
 }
 
 fn open(state: &GatewayState, name: &str) -> Result<Orphan, Problem> {
-    state.orphan(name).map_err(|error| problem(name, &error))
+    let orphan = registry(state, name)?.orphan(name);
+    orphan.map_err(|error| problem(name, &error))
 }
 
-/// Lists the routes that are disabled or not configured but have stored messages.
+fn registry(state: &GatewayState, name: &str) -> Result<Arc<RouteRegistry>, Problem> {
+    let registry = state.started_registry();
+    registry.ok_or_else(|| problem(name, &OrphanError::NotFound))
+}
+
+/// Lists the state of the routes that are disabled or not configured.
 #[utoipa::path(get, path = "/api/v1/spools", tag = "spools", operation_id = "list_spools",
-    params(Paging), responses((status = 200, body = Page<OrphanedSpool>)))]
+    params(ListQuery, Paging), responses((status = 200, body = Page<OwnedState>)))]
 pub(in crate::admin) async fn list(
     State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
-) -> Json<Page<OrphanedSpool>> {
-    let spools = state.orphaned_spools().into_iter();
-    let spools = spools.map(|(route, messages)| OrphanedSpool { route, messages });
-    Json(paging.page(spools.collect(), |spool| spool.route.clone()))
+    ApiQuery(query): ApiQuery<ListQuery>,
+) -> Json<Page<OwnedState>> {
+    let owned = match state.started_registry() {
+        Some(registry) => registry.owned_state(query.running == Some(true)),
+        None => Vec::new(),
+    };
+    Json(paging.page(owned, |owned| owned.route.clone()))
 }
 
 /// Returns the spooled messages of such a route, oldest first, and then its dead letters. Requires
 /// the role `operate`.
 #[utoipa::path(get, path = "/api/v1/spools/{name}", tag = "spools", operation_id = "export_spool",
-    params(("name" = String, Path, description = "route name"), Paging),
+    params(("name" = String, Path, description = "route ID"), Paging),
     responses((status = 200, body = Page<ExportedMessage>), (status = 404), (status = 503)))]
 pub(in crate::admin) async fn export(
     State(state): State<Arc<GatewayState>>,
@@ -190,7 +199,7 @@ pub(in crate::admin) async fn apply_action(
 /// Starts moving the messages to a running route. Spooled messages are sent before that route's
 /// own, and dead letters join its dead letters.
 #[utoipa::path(post, path = "/api/v1/spools/{name}:move", tag = "spools",
-    params(("name" = String, Path, description = "route name"), MoveQuery),
+    params(("name" = String, Path, description = "route ID"), MoveQuery),
     responses((status = 200, body = Done), (status = 404), (status = 503)))]
 pub(in crate::admin) async fn move_spool(
     state: &GatewayState,
@@ -200,33 +209,31 @@ pub(in crate::admin) async fn move_spool(
     let Some(to) = &query.to else {
         return Err(Problem::malformed("missing route: add `?to=NAME`"));
     };
-    if state.successor(name).as_ref() == Some(to) {
-        let mut spools = state.orphaned_spools().into_iter();
-        let left = spools.find_map(|(route, messages)| (route == name).then_some(messages));
-        return Ok(usize::try_from(left.unwrap_or(0)).unwrap_or(usize::MAX));
+    let target = find(state, to)?;
+    let registry = registry(state, name)?;
+    if registry.move_target(name).as_deref() == Some(target.id().as_str()) {
+        let mut orphans = registry.owned_state(false).into_iter();
+        let left = orphans
+            .find(|owned| owned.route == name)
+            .map_or(0, |owned| owned.messages);
+        return Ok(usize::try_from(left).unwrap_or(usize::MAX));
     }
     let orphan = open(state, name)?;
-    let target = match (find(state, to), state.shard()) {
-        // Not 404, which means that this shard has no messages to move.
-        (Err(_), Some(shard)) => state.forwarded_route(to).ok_or_else(|| {
-            Problem::malformed(format!(
-                "shard {shard} has no running route {to:?}; check the name, and reload every gateway"
-            ))
-        })?,
-        (found, _) => found?,
-    };
     let started = orphan.start_move(&target).await;
     let messages = started.map_err(|error| problem(name, &error))?;
     Ok(usize::try_from(messages).unwrap_or(usize::MAX))
 }
 
-/// Permanently deletes the messages.
+/// Permanently deletes the messages and positions. Objects at brokers stay, but are no longer listed.
 #[utoipa::path(post, path = "/api/v1/spools/{name}:discard", tag = "spools",
-    params(("name" = String, Path, description = "route name")),
+    params(("name" = String, Path, description = "route ID")),
     responses((status = 200, body = Done), (status = 404), (status = 503)))]
 pub(in crate::admin) async fn discard_spool(
     state: &GatewayState,
     name: &str,
 ) -> Result<usize, Problem> {
-    Ok(open(state, name)?.discard().await)
+    let messages = open(state, name)?.discard().await;
+    let discarded = registry(state, name)?.discard_source_state(name).await;
+    discarded.map_err(|error| store_error(&error))?;
+    Ok(messages)
 }

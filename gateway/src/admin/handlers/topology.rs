@@ -100,20 +100,15 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
             node(kind, label, adapter.protocol, None)
         };
         let to = node_at(&config.to, config.sink.address.as_deref());
-        let from = match (&config.from, &config.dead_letters_of) {
+        let from = match (&config.from, config.dead_letter_origin()) {
             (Some(from), _) => node_at(from, config.source.address.as_deref()),
-            (None, origin_route) => node(
-                "route",
-                origin_route.as_ref().unwrap_or_else(|| route.id()).as_str(),
-                "weida",
-                None,
-            ),
+            (None, origin_route) => node("route", origin_route.unwrap_or_default(), "weida", None),
         };
         let rate = state.monitor().rate(route.id());
         edges.push(Edge {
             from,
             to,
-            route: route.id().as_str().to_owned(),
+            route: route.name().as_str().to_owned(),
             rate: rate.delivered,
             drop_rate: rate.dropped,
             lost_lately: state.monitor().dropped_last_minute(route.id()),

@@ -9,12 +9,13 @@ use crate::config::settings::Settings;
 use crate::config::{Config, needs_restart};
 
 pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8 {
-    let response = AdminClient::new(global, admin).and_then(|mut client| {
-        let configured = || client_token(config.admin.token.as_ref()?);
-        client.token = client.token.take().or_else(configured);
-        client.json(Method::Get, "/api/v1/config")
-    });
-    let response = match response {
+    let mut client = match AdminClient::new(global, admin) {
+        Ok(client) => client,
+        Err(code) => return code,
+    };
+    let configured = || client_token(config.admin.token.as_ref()?);
+    client.token = client.token.take().or_else(configured);
+    let response = match client.json(Method::Get, "/api/v1/config") {
         Ok(response) => response,
         Err(code) => return code,
     };
@@ -46,6 +47,7 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8
         let (before, after) = (display(&change.before), display(&change.after));
         terminal::out(format!("{}: {before} -> {after}", change.path));
     }
+    super::orphans::print(&client, config);
     for diagnostic in restart.iter() {
         terminal::out(&diagnostic.message);
     }

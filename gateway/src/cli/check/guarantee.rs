@@ -40,7 +40,7 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
     let subscription = subscription.map_or_else(String::new, |note| format!("; {note}"));
     format!(
         "route {}: {delivery}{caveat}; {}{note}{subscription}",
-        spec.route.id,
+        spec.route.name,
         ordering(config)
     )
 }

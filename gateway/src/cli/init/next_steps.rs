@@ -69,7 +69,7 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
         let checked = config
             .routes
             .iter()
-            .find(|checked| checked.spec.route.id.as_str() == route.name);
+            .find(|checked| checked.spec.route.name.as_str() == route.name);
         tests.extend(checked.map(|checked| {
             (
                 route,

@@ -65,7 +65,7 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
         if let Some(reason) = writer.route.sink.keeps_loop_headers.reason()
             && let Some(reader) = readers.first()
         {
-            let reader = &edges[*reader].route.route.id;
+            let reader = &edges[*reader].route.route.name;
             report!(out, error "E039" at writer.route.section.location(),
                 "messages of this route would come back through route `{reader}`: {reason}";
                 help: "give the destination a topic prefix that the other route does not read");
@@ -82,7 +82,7 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
         successors.push(readers);
     }
     for cycle in find_cycles(&successors) {
-        let name = |index: &usize| edges[*index].route.route.id.as_str();
+        let name = |index: &usize| edges[*index].route.route.name.as_str();
         let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(name).collect();
         let last = cycle.iter().max().map_or(0, |index| *index);
         report!(out, error "E039" at edges[last].route.section.location(),

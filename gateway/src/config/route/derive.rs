@@ -18,7 +18,7 @@ use super::{
     Buffer, DEAD_LETTER_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo, RouteConfig,
     RouteOptions, RouteScope, ends, expressions,
 };
-use crate::config::names::unique_name;
+use crate::config::names::{check_spelling, unique_name};
 
 /// Reads the routes of one configuration.
 pub(super) struct RouteLoader<'a> {
@@ -72,7 +72,8 @@ impl<'a> RouteLoader<'a> {
 
         // Each end is checked even if the other is missing, so that all errors appear at once.
         let instances = self.scope.instances;
-        let mut scope = self.end_scope(name.as_deref().unwrap_or("route"));
+        let id = options.id.clone().or_else(|| name.clone());
+        let mut scope = self.end_scope(id.as_deref().unwrap_or("route"));
         let exchange = |end: &AnyEnd| end.exchange(instances, scope);
         let source_exchange = from.as_ref().map_or(Exchange::Either, exchange);
         let sink_exchange = to.as_ref().map_or(Exchange::Either, exchange);
@@ -164,7 +165,8 @@ impl<'a> RouteLoader<'a> {
         if route.dead_letter_to != DeadLetterTo::Route {
             return None;
         }
-        let name = format!("{}{DEAD_LETTER_SUFFIX}", route.route.id);
+        let id = format!("{}{DEAD_LETTER_SUFFIX}", route.route.id);
+        let name = format!("{}{DEAD_LETTER_SUFFIX}", route.route.name);
         let section = route.section.section("dead_letter");
         if !self.names.insert(name.clone()) {
             report!(out, error "E010" at section.key("to"),
@@ -178,7 +180,7 @@ impl<'a> RouteLoader<'a> {
             ..SourceCaps::new(&WEIDA)
         };
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;
-        let mut scope = self.end_scope(&name);
+        let mut scope = self.end_scope(&id);
         scope.source = Some(&source);
         let expects_requests = to.exchange(self.scope.instances, scope) == Exchange::Request;
         let sink = to.sink_caps(self.scope.instances, scope, out);
@@ -194,6 +196,7 @@ impl<'a> RouteLoader<'a> {
             return None;
         }
         let options = RouteOptions {
+            id: Some(id),
             // If the destination rejects a dead letter, keep it in this route's own dead-letter
             // queue, so that it does not block the dead letters behind it.
             on_unroutable: Some(Unroutable::DeadLetter),
@@ -263,11 +266,11 @@ impl<'a> RouteLoader<'a> {
         .map(Arc::new);
         let name_evaluator = topic.expressions().next().and_then(|_| pipeline.clone());
 
-        let target = to.section.without(&["broker", "listener", "socket"]);
         let dead_letter_to = draft.dead_letter_to();
         let spec = RouteSpec {
             route: Route {
-                id: RouteId::new(name),
+                id: RouteId::new(options.id.as_deref().unwrap_or(name)),
+                name: RouteId::new(name),
                 is_request: draft.is_request,
                 delivery: draft.delivery(),
                 ack_on: draft.ack_on(),
@@ -288,7 +291,6 @@ impl<'a> RouteLoader<'a> {
                 replies: weida_bridge::engine::route::ReplyPolicy::default(),
                 losses: draft.losses(),
             },
-            destination: format!("{} {}", to.instance, target.to_json()),
             accepts_loss: draft.accepts_loss(),
             sets_max_message_bytes: options.max_message_bytes.is_some(),
             sets_on_unroutable: options.on_unroutable.is_some(),
@@ -360,6 +362,9 @@ impl<'a> RouteLoader<'a> {
 
 /// Checks the keys that do not depend on the route's source and destination.
 fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostics) {
+    if let Some(id) = &options.id {
+        check_spelling(section, "id", id, out);
+    }
     if let (Some(attempt), Some(total)) = (options.attempt_timeout, options.timeout)
         && attempt.get() > total.get()
     {

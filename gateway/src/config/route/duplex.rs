@@ -29,8 +29,9 @@ impl RouteLoader<'_> {
         route: &RouteConfig,
         out: &mut Diagnostics,
     ) -> Option<RouteConfig> {
-        let name = format!("{}{RETURN_SUFFIX}", route.route.id);
-        let (instances, mut scope) = (self.scope.instances, self.end_scope(&name));
+        let id = format!("{}{RETURN_SUFFIX}", route.route.id);
+        let name = format!("{}{RETURN_SUFFIX}", route.route.name);
+        let (instances, mut scope) = (self.scope.instances, self.end_scope(&id));
         let is_duplex =
             |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
         let address_key =
@@ -59,6 +60,7 @@ impl RouteLoader<'_> {
         let draft = RouteDraft {
             section,
             options: RouteOptions {
+                id: Some(id),
                 delivery: route.options.delivery,
                 max_message_bytes: route.options.max_message_bytes,
                 tenant: route.options.tenant.clone(),

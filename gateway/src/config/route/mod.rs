@@ -14,6 +14,7 @@ mod otherwise;
 mod replies;
 mod table;
 
+use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{
     DedupSettings, Overflow, Rate, ReportSettings, RequestSettings, RouteSettings,
 };
+use weida_bridge::report;
 use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
@@ -70,11 +72,32 @@ pub(super) fn load(
     for route in &disabled {
         loader.dead_letter_route(route, out);
     }
+    check_unique_ids(routes.iter().chain(&disabled), out);
     otherwise::link(&mut routes, out);
     cycles::mark_two_way(&mut routes);
     replies::confine(&mut routes);
     cycles::check(&routes, out);
     (routes, disabled)
+}
+
+/// Reports each route that has the ID of an earlier one.
+fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a RouteConfig>, out: &mut Diagnostics) {
+    let mut owners = HashMap::new();
+    for config in routes {
+        let route = &config.route;
+        let owner = *owners.entry(&route.id).or_insert(&route.name);
+        if *owner != route.name {
+            let key = if config.section.has("id") {
+                "id"
+            } else {
+                "name"
+            };
+            report!(out, error "E010" at config.section.value(key),
+                "routes `{owner}` and `{}` both have the ID `{}`", route.name, route.id;
+                help: "set another `id` on the route that should start with no state; \
+                       the default is the route's name");
+        }
+    }
 }
 
 /// A validated route. It dereferences to [`RouteSpec`], the part that adapters use.
@@ -84,7 +107,7 @@ pub struct RouteConfig {
     pub spec: Arc<RouteSpec>,
     /// The source, or `None` if the route carries dead letters.
     pub from: Option<AnyEnd>,
-    /// Set if this route carries dead letters: the route that they come from.
+    /// Set if this route carries dead letters: the ID of the route that they come from.
     pub dead_letters_of: Option<RouteId>,
     /// The destination.
     pub to: AnyEnd,
@@ -157,17 +180,22 @@ impl RouteConfig {
         ends.map(|end| RouteEnd {
             end,
             spec: &self.spec,
-            enabled: self.options.enabled,
         })
+    }
+
+    /// Returns the name of the route whose dead letters this route carries, if any.
+    pub(crate) fn dead_letter_origin(&self) -> Option<&str> {
+        self.dead_letters_of.as_ref()?;
+        self.route.name.as_str().strip_suffix(DEAD_LETTER_SUFFIX)
     }
 
     /// Returns the route's table as JSON, with current key names.
     #[must_use]
     pub fn definition(&self) -> serde_json::Value {
-        let mut definition = match &self.dead_letters_of {
+        let mut definition = match self.dead_letter_origin() {
             Some(origin) => serde_json::json!({
-                "name": self.route.id.as_str(),
-                "from": { "dead_letters_of": origin.as_str() },
+                "name": self.route.name.as_str(),
+                "from": { "dead_letters_of": origin },
             }),
             None => self.section.to_json(),
         };

@@ -32,7 +32,7 @@ pub(super) fn link(routes: &mut [RouteConfig], out: &mut Diagnostics) {
         } else if let Some(other) = alternatives.iter().find(|other| competes(route, other)) {
             report!(out, error "E031" at location,
                 "this route and `{}` share one queue, so each would discard the other's messages",
-                other.route.id;
+                other.route.name;
                 help: "give each route its own queue, consumer or group");
         }
         routes[index].alternatives = alternatives;

@@ -17,6 +17,9 @@ use weida_bridge::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct RouteOptions {
+    /// The owner of the route's state: its spool, dead letters and positions, and its default names
+    /// at a broker. The default is `name`. When you rename a route, set this to its old name.
+    pub id: Option<String>,
     /// Whether the route runs. A disabled route subscribes to nothing. Its spool, its dead letters
     /// and a source queue or stream keep their messages, but a broker stops collecting messages for
     /// a subscription. To keep those too, use `weida-gateway routes pause`.

@@ -104,8 +104,8 @@ async fn move_keeps_the_order_after_a_crash_at_any_write() {
             open_old(&persistence),
         );
         crashed_halfway |= matches!(old.stored_messages(), 1 | 2);
-        if persistence.records().successor("old").is_some() {
-            new.handle.shared().take_over(old).unwrap();
+        if persistence.moves().target("old").is_some() {
+            old.orphan().unwrap().start_move(&new.handle).await.unwrap();
         }
         let delivered = new.complete_all(Outcome::Receipt).await;
         assert_eq!(delivered, [1, 2, 3, 4, 5, 6], "after {steps} steps");
@@ -121,7 +121,7 @@ async fn orphan_keeps_the_messages_that_the_new_route_excludes() {
     old.orphan().unwrap().start_move(&new.handle).await.unwrap();
     assert_eq!(new.complete_all(Outcome::Receipt).await, [1, 3]);
     assert_eq!(old.stored_messages(), 1);
-    assert_eq!(persistence.records().successor("old"), None);
+    assert_eq!(persistence.moves().target("old"), None);
 }
 
 #[tokio::test(start_paused = true)]

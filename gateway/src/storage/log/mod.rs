@@ -74,9 +74,9 @@ const MAX_REFERENCE_BYTES: usize = 48;
 const fn is_state(key: &[u8], value: &[u8]) -> bool {
     match key.first() {
         // Labels, bans and clocks; the records of routes; durable subscriptions.
-        Some(b'!' | b'M' | b'L' | b'Y') => true,
+        Some(b'!' | b'M' | b'Y') => true,
         // Durable links, stream positions and the forwarded keys of buckets.
-        Some(b'T' | b'O' | b'N') => true,
+        Some(b'T' | b'O') => true,
         // Sessions with their subscriptions, wills, packet IDs and retained values.
         Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'E' | b'V') => true,
         // An entry of a session's queue contains its message or refers to it.

@@ -91,8 +91,7 @@ impl Connector {
         for source in config.sources {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
             let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
-            let ends = (&source.route.id, &*source.destination);
-            let positions = PositionStore::new(cx, &broker, ends, &source.queue);
+            let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
             sources.push((source, positions));
         }

@@ -23,24 +23,30 @@ impl ConnectorConfig {
         };
         let mut objects = Vec::new();
         for source in &self.sources {
-            let (id, topology) = (&source.route.id, &source.topology);
+            let (route_name, topology) = (&source.route.name, &source.topology);
             let binding = topology.declared().and_then(|all| all.bindings.first());
-            objects.extend(
-                binding.map(|binding| (id, topology, BrokerObject::Exchange(&binding.exchange))),
-            );
-            objects.push((id, topology, BrokerObject::Queue(&source.queue)));
+            objects.extend(binding.map(|binding| {
+                (
+                    route_name,
+                    topology,
+                    BrokerObject::Exchange(&binding.exchange),
+                )
+            }));
+            objects.push((route_name, topology, BrokerObject::Queue(&source.queue)));
         }
         for sink in &self.sinks {
-            let (id, topology, key) = (&sink.route.id, &sink.topology, &sink.route.topic);
+            let (route_name, topology, key) = (&sink.route.name, &sink.topology, &sink.route.topic);
             if !sink.exchange.is_empty() {
-                objects.push((id, topology, BrokerObject::Exchange(&sink.exchange)));
+                objects.push((route_name, topology, BrokerObject::Exchange(&sink.exchange)));
                 let queue = topology.declared().and_then(|all| all.queues.first());
-                objects.extend(queue.map(|queue| (id, topology, BrokerObject::Queue(&queue.name))));
+                objects.extend(
+                    queue.map(|queue| (route_name, topology, BrokerObject::Queue(&queue.name))),
+                );
             } else if key.is_static() {
-                objects.push((id, topology, BrokerObject::Queue(key.as_str())));
+                objects.push((route_name, topology, BrokerObject::Queue(key.as_str())));
             }
             if let ReplyMode::Queue(name) = &sink.reply {
-                objects.push((id, topology, BrokerObject::Queue(name)));
+                objects.push((route_name, topology, BrokerObject::Queue(name)));
             }
         }
         objects.retain(|(.., object)| {
@@ -49,15 +55,15 @@ impl ConnectorConfig {
                 BrokerObject::Queue("") | BrokerObject::Exchange(ORIGINAL_EXCHANGE)
             )
         });
-        for (id, topology, object) in objects {
+        for (route_name, topology, object) in objects {
             let is_unbound =
                 matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());
             let is_source = |source: &QueueSource| {
-                source.route.id == *id && object == BrokerObject::Queue(&source.queue)
+                source.route.name == *route_name && object == BrokerObject::Queue(&source.queue)
             };
             let is_unbound_source = is_unbound && self.sources.iter().any(is_source);
             results.push(ProbeResult {
-                route: Some(id.clone()),
+                route: Some(route_name.clone()),
                 result: verify(&connection, topology, object, is_unbound_source).await,
             });
         }

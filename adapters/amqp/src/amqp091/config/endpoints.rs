@@ -27,14 +27,14 @@ pub struct QueueSource {
     pub queue: Box<str>,
     /// The queues, exchanges and bindings that must exist at the broker.
     pub topology: Topology,
+    /// Whether `queue` has the default name and outlives the connection.
+    pub owns_queue: bool,
     /// See [`SourceConfig::prefetch`].
     pub prefetch: u16,
     /// See [`SourceConfig::stream_offset`].
     pub stream_offset: Option<StreamOffset>,
     /// See [`SourceConfig::arguments`].
     pub arguments: BTreeMap<String, Argument>,
-    /// Identifies the route's destination, so that a renamed route finds its position in a stream.
-    pub destination: String,
 }
 
 impl QueueSource {
@@ -58,9 +58,9 @@ impl QueueSource {
             .any(|queue| queue.kind == QueueKind::Stream)
             && !config.arguments.contains_key(STREAM_OFFSET);
         Self {
-            destination: route.id.to_string(),
             route,
             queue: config.queue_name().into(),
+            owns_queue: false,
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),
             stream_offset: config

@@ -113,7 +113,7 @@ impl ExchangePublisher {
         stop: &CancellationToken,
         drain: Duration,
     ) -> ControlFlow<()> {
-        info!(route = %self.config.route.id, "opening a connection for this route alone");
+        info!(route = %self.config.route.name, "opening a connection for this route alone");
         let mut state = managed.subscribe();
         let shared = std::mem::replace(&mut self.connection, SharedConnection::new(state.clone()));
         let is_refused =
@@ -156,7 +156,7 @@ impl ExchangePublisher {
         let end = match opened {
             Ok((channel, replies)) => {
                 let (topology, route) =
-                    (self.config.topology.clone(), self.config.route.id.clone());
+                    (self.config.topology.clone(), self.config.route.name.clone());
                 let is_watched = topology.needs_watching() || !self.config.mandatory;
                 let end = tokio::select! {
                     biased;
@@ -198,8 +198,8 @@ impl ExchangePublisher {
             false => None,
         };
         if !self.was_rejected {
-            self.metrics.set_problem(&config.route.id, None);
-            info!(route = %config.route.id, exchange = %config.exchange, "destination ready");
+            self.metrics.set_problem(&config.route.name, None);
+            info!(route = %config.route.name, exchange = %config.exchange, "destination ready");
         }
         self.handle.set_state(ConnectionState::Connected);
         Ok((channel, replies))
@@ -235,7 +235,7 @@ impl ExchangePublisher {
             None => format!("publish to exchange {:?}", self.config.exchange),
         };
         self.handle.set_state(failure_state(&action, cause));
-        let (route, error) = (&self.config.route.id, cause.to_string());
+        let (route, error) = (&self.config.route.name, cause.to_string());
         if *cause != ClientError::Lost && self.metrics.set_problem(route, Some(&error)) {
             warn!(%route, error, "cannot publish to exchange");
         }

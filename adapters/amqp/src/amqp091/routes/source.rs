@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
 use weida_bridge::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, Topic,
@@ -72,7 +73,7 @@ impl QueueConsumer {
             reply_publisher,
             origin,
             last_topic: Topic::new(&AMQP, ""),
-            position: StreamPosition::new(config.route.id.clone(), config.stream_offset),
+            position: StreamPosition::new(config.route.name.clone(), config.stream_offset),
             found_in_generation: 0,
             missing_since: None,
             has_created_queue: false,
@@ -87,16 +88,27 @@ impl QueueConsumer {
         stop: CancellationToken,
         drain: Duration,
     ) {
+        let recorder = positions.recorder().clone();
         let writer = positions.restore(&mut self.position).await;
-        tokio::join!(Box::pin(self.keep_consuming(stop, drain)), writer.run());
+        let consuming = Box::pin(self.keep_consuming(recorder, stop, drain));
+        tokio::join!(consuming, writer.run());
     }
 
-    async fn keep_consuming(mut self, stop: CancellationToken, drain: Duration) {
+    async fn keep_consuming(
+        mut self,
+        recorder: StateRecorder,
+        stop: CancellationToken,
+        drain: Duration,
+    ) {
         while let Some(connection) = self
             .connection
             .next(&stop, |state| self.handle.set_state(state))
             .await
         {
+            if self.config.owns_queue {
+                let queue = format!("queue {:?}", self.config.queue);
+                recorder.record(SourceState::AtBroker(queue));
+            }
             let end = self.consume(&connection, &stop, drain).await;
             drop(connection);
             match end {
@@ -132,7 +144,7 @@ impl QueueConsumer {
     }
 
     fn report(&self, state: ConnectionState) {
-        let route = &self.config.route.id;
+        let route = &self.config.route.name;
         let problem = match &state {
             ConnectionState::Connected => None,
             ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => {
@@ -157,7 +169,7 @@ impl QueueConsumer {
         };
         let (channel, queue) = opened?;
         let topology = self.config.topology.clone().with_generated_name(&queue);
-        let (route, is_watched) = (self.config.route.id.clone(), topology.needs_watching());
+        let (route, is_watched) = (self.config.route.name.clone(), topology.needs_watching());
         let mut session = ConsumeSession::new(self, &channel, &queue);
         let end = tokio::select! {
             biased;
@@ -193,7 +205,7 @@ impl QueueConsumer {
             .await?;
         (self.found_in_generation, self.missing_since) = (generation, None);
         channel.set_prefetch(config.prefetch).await?;
-        info!(route = %config.route.id, %queue, "source ready");
+        info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
     }
 

@@ -145,21 +145,10 @@ impl Adapter for Amqp10Broker {
         for sink in specs.iter().flat_map(|spec| &spec.sinks) {
             check::request_is_sent_once(&sink.spec, out);
         }
-        let login = |broker: &Instance<Self>| {
-            let identity = crate::Broker::from_instance(broker, ()).identity();
-            (identity, broker.common.username.clone())
-        };
-        let all = specs.iter().flat_map(|spec| &spec.instances);
-        let all = Vec::from_iter(all.map(|broker| (login(broker), broker.name.to_string())));
-        for broker in specs.iter_mut().flat_map(|spec| &mut spec.instances) {
-            let (own, name) = (login(broker), &*broker.name);
-            let siblings = all.iter().filter(|it| it.0 == own && it.1 != name);
-            broker.options.amqp.siblings = siblings.map(|it| it.1.clone()).collect();
-        }
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        current.name == next.name && current.drain_timeout == next.drain_timeout
+        current.drain_timeout == next.drain_timeout
     }
 
     async fn build(
@@ -167,7 +156,7 @@ impl Adapter for Amqp10Broker {
         cx: ComponentContext,
     ) -> Result<(BrokerHandle, Task), ComponentError> {
         let mut config = connector_config(spec);
-        let unique = || format!("{}-{}", spec.settings.name, cx.process.gateway_id);
+        let unique = || format!("weida-{}", cx.process.gateway_id);
         config.broker.amqp.container_id.get_or_insert_with(unique);
         let connector = Connector::new(config, &cx)?;
         let handle = BrokerHandle(Arc::clone(connector.metrics()));
@@ -243,7 +232,6 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
             requires_subscription: end.spec.section.has("delivery"),
             default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(node)),
             removed_headers: removed_headers(&end.spec),
-            destination: end.spec.destination.clone(),
         }
     });
     let sinks = spec.sinks.iter().map(|end| {

@@ -10,7 +10,7 @@ use weida_net::{Disconnect, keep_connected};
 
 use crate::amqp10::client::dialer::{Dialer, RouteEndpoint};
 use crate::amqp10::config::broker::{Broker, NodeSink, NodeSource};
-use crate::amqp10::routes::client::{NodeReader, NodeWriter, Subscription, restore_subscriptions};
+use crate::amqp10::routes::client::{NodeReader, NodeWriter};
 use crate::broker::NOT_CONNECTED;
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
@@ -37,9 +37,6 @@ pub struct Connector {
     broker: Broker,
     /// Each source has a store for its position in a stream.
     endpoints: Vec<(RouteEndpoint, Option<PositionStore>)>,
-    /// The names of each source's link. The sources come first in `endpoints`.
-    subscriptions: Vec<Subscription>,
-    cx: ComponentContext,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -55,12 +52,10 @@ impl Connector {
         let broker = config.broker;
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let (container_id, origin) = (broker.container_id(), broker.session_ref());
-        let (mut endpoints, mut subscriptions) = (Vec::new(), Vec::new());
+        let mut endpoints = Vec::new();
         for source in config.sources {
-            subscriptions.push(Subscription::new(&broker, &source));
-            let ends = (&source.route.id, &*source.destination);
-            let positions = PositionStore::new(cx, &broker, ends, &source.address);
-            let receiver = NodeReader::new(source, cx, &metrics, &origin)?;
+            let positions = PositionStore::new(cx, &broker, &source.route, &source.address);
+            let receiver = NodeReader::new(source, &broker, cx, &metrics, &origin)?;
             endpoints.push((RouteEndpoint::Source(Box::new(receiver)), Some(positions)));
         }
         for sink in config.sinks {
@@ -73,8 +68,6 @@ impl Connector {
         Ok(Self {
             broker,
             endpoints,
-            subscriptions,
-            cx: cx.clone(),
             metrics,
             drain: config.drain_timeout,
         })
@@ -99,14 +92,9 @@ impl Connector {
         let Self {
             broker,
             endpoints,
-            mut subscriptions,
-            cx,
             metrics,
             drain,
         } = self;
-        restore_subscriptions(&cx, &broker, &mut subscriptions).await;
-        drop(cx);
-        let mut subscriptions = subscriptions.into_iter();
         metrics.reset_gauges();
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
         let statuses: Vec<_> = endpoints
@@ -116,13 +104,8 @@ impl Connector {
         for (number, ((mut endpoint, positions), status)) in
             endpoints.into_iter().zip(statuses).enumerate()
         {
-            let mut broker = Broker::clone(&broker);
-            if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions)
-                && let Some(subscription) = subscriptions.next()
-            {
-                broker.amqp.container_id = Some(subscription.container_id);
-                source.may_resume = subscription.is_restored;
-                source.link_name = subscription.link_name.into();
+            let broker = Broker::clone(&broker);
+            if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions) {
                 routes.spawn(positions.restore(source.position()).await.run());
             }
             let span = error_span!("broker", broker = %broker.name, number);

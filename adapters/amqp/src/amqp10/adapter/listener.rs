@@ -311,7 +311,7 @@ fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
 fn check_unique<T>(ends: &[RouteEndSpec<T>], address: fn(&T) -> &String, out: &mut Diagnostics) {
     let mut routes = HashMap::new();
     for end in ends {
-        let (address, route) = (address(&end.config), &end.spec.route.id);
+        let (address, route) = (address(&end.config), &end.spec.route.name);
         if let Some(other) = routes.insert(strip_slash(address), route) {
             report!(out, error "E034" at end.section.value("address"),
                 "route `{other}` already uses address {address:?}";

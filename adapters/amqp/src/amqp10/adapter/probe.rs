@@ -39,7 +39,7 @@ impl ConnectorConfig {
                 )
             };
             results.push(ProbeResult {
-                route: Some(end.route.id.clone()),
+                route: Some(end.route.name.clone()),
                 result: verify(&self.broker, &end.address, end.from.queue.as_deref(), link).await,
             });
         }
@@ -54,7 +54,7 @@ impl ConnectorConfig {
                 )
             };
             results.push(ProbeResult {
-                route: Some(end.route.id.clone()),
+                route: Some(end.route.name.clone()),
                 result: verify(&self.broker, &end.address, end.to.queue.as_deref(), link).await,
             });
         }

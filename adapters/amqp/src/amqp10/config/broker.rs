@@ -40,11 +40,8 @@ pub struct AmqpOptions {
     /// The SASL mechanism. The default is `PLAIN` with `username`, and otherwise `ANONYMOUS`.
     pub mechanism: Option<Mechanism>,
     /// The container ID. Gateways with the same one take over each other's links. The default is
-    /// `gateway.name` followed by the gateway's ID.
+    /// `weida-` followed by the gateway's ID.
     pub container_id: Option<String>,
-    /// The names of the other `[[broker]]` tables with the same URL and user.
-    #[serde(skip)]
-    pub siblings: Vec<String>,
     /// How long the broker may be silent before the connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
@@ -147,8 +144,6 @@ pub struct NodeSource {
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
     pub removed_headers: HeaderNames,
-    /// Identifies the route's destination, so that a renamed route finds its position in a stream.
-    pub destination: String,
 }
 
 impl NodeSource {
@@ -156,7 +151,6 @@ impl NodeSource {
     #[must_use]
     pub fn new(route: Route, address: &str) -> Self {
         Self {
-            destination: route.id.to_string(),
             route,
             address: address.into(),
             from: SourceConfig::default(),

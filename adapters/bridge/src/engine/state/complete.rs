@@ -520,7 +520,7 @@ impl RouteCore {
             }
             DeadLetterTarget::Stop => {
                 if !std::mem::replace(&mut self.halted, true) {
-                    error!(code = "RTE009", route = %self.id, %cause, %reason,
+                    error!(code = "RTE009", route = %self.name, %cause, %reason,
                         "route stopped at an undeliverable message");
                 }
                 if entry.sent_at.is_some() || cause == DropCause::Expired {
@@ -561,7 +561,7 @@ impl RouteCore {
 
     fn note_failure(&mut self, reason: Reason, now: Instant) {
         if self.current_failure(now).is_none() {
-            warn!(code = "RTE001", route = %self.id, %reason, "destination is rejecting messages");
+            warn!(code = "RTE001", route = %self.name, %reason, "destination is rejecting messages");
         }
         self.last_failure = Some((now, reason));
     }

@@ -300,7 +300,6 @@ impl<'a, 's> Assignment<'a, 's> {
             false => Vec::new(),
         };
         let note = CommitNote {
-            reader: self.source.reader.clone(),
             topic_id: topic.topic_id,
         };
         Box::pin(async move {

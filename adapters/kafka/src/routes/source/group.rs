@@ -3,25 +3,20 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use krafka::TopicInfo;
 use krafka::admin::ListConsumerGroupOffsetsOptions;
 use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
-use krafka::error::ErrorCode;
-use krafka::{KrafkaError, TopicInfo};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weida_bridge::{GatewayId, SourceHandle};
+use weida_bridge::SourceHandle;
 use weida_net::Disconnect;
 
 use super::Ends;
 use crate::client::{Client, REFRESH_INTERVAL, explain, needs_new_client};
-use crate::config::SourceConfig;
-use crate::state::group::{CommitNote, GroupUse, Reader, choose};
+use crate::state::group::CommitNote;
 
 /// How long the group's coordinator may take, which includes its election.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
-/// The search for a route's group ends after this many unused numbers more than there are routes.
-/// Kafka forgets the groups of removed routes, which leaves gaps.
-const MAX_GAP: usize = 3;
 /// The timestamps that select the ends of a partition.
 const OLDEST: i64 = -2;
 const NEWEST: i64 = -1;
@@ -66,51 +61,6 @@ pub(super) async fn positions(
     committed.retain(|_, (_, note)| !note.as_ref().is_some_and(|note| is_other(note.topic_id)));
     let position = |index: &i32| (*index, committed.get(index).map(|(offset, _)| *offset));
     Ok(partitions.iter().map(position).collect())
-}
-
-/// Returns the name of the group for a route without a `group` key.
-pub(super) async fn default_name(
-    client: &Client,
-    gateway_id: GatewayId,
-    config: &SourceConfig,
-    reader: &Reader,
-) -> Result<String, Disconnect> {
-    let topic = &config.topic;
-    let name = |number| format!("weida-{gateway_id}-{topic}-{number}");
-    let (mut groups, mut gap, mut denials) = (Vec::new(), 0, HashMap::new());
-    while gap < config.readers.len() + MAX_GAP {
-        let committed = match committed(client, &name(groups.len()), topic, None).await {
-            Ok(committed) => committed,
-            // The login may have access only to the groups that are in use.
-            Err(
-                error @ KrafkaError::Broker {
-                    code: ErrorCode::GroupAuthorizationFailed,
-                    ..
-                },
-            ) => {
-                denials.insert(groups.len(), explain(&error));
-                Committed::new()
-            }
-            Err(KrafkaError::Broker {
-                code: ErrorCode::GroupIdNotFound,
-                ..
-            }) => Committed::new(),
-            Err(error) => return Err(explain(&error)),
-        };
-        gap = if committed.is_empty() { gap + 1 } else { 0 };
-        let notes = committed.into_values().filter_map(|(_, note)| note);
-        groups.push(match notes.map(|note| note.reader).min() {
-            Some(reader) => GroupUse::ReadBy(reader),
-            None if gap > 0 => GroupUse::Unused,
-            None => GroupUse::Unknown,
-        });
-    }
-    // A group that cannot be read may hold another route's position.
-    let number = choose(reader, &config.readers, &groups);
-    match denials.remove(&number) {
-        Some(denial) => Err(denial.with_detail(name(number))),
-        None => Ok(name(number)),
-    }
 }
 
 /// Reports the group's lag to the route, whether or not this gateway is a member. Returns if the

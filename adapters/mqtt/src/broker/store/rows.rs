@@ -107,20 +107,9 @@ pub struct FilterRow {
     /// Absent for the first filters of a session.
     #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<u32>,
-    /// For a session at a broker: the routes that read the subscription.
+    /// For a session at a broker: the IDs of the routes that read the subscription.
     #[serde(rename = "u", default, skip_serializing_if = "Vec::is_empty")]
-    pub readers: Vec<ReaderRow>,
-}
-
-/// A route that reads a subscription at a broker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReaderRow {
-    /// The route's name.
-    #[serde(rename = "n")]
-    pub route: String,
-    /// A hash of the route's destination, which identifies the route after a rename.
-    #[serde(rename = "d")]
-    pub destination: u32,
+    pub readers: Vec<String>,
 }
 
 impl FilterRow {

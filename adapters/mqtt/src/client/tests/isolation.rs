@@ -20,18 +20,17 @@ fn default_broker() -> Broker {
     broker
 }
 
-/// Parses routes such as `"up:a/#,b/#>1! alarms:c/#>2"`: name, filters and destination. `!` marks
+/// Parses routes such as `"up:a/#,b/#! alarms:c/#"`: ID and filters. `!` marks
 /// a route that spills, `=` one that reads what a sink writes, and `?` one with QoS 0.
 fn sources(text: &str) -> Vec<BrokerSource> {
     let parse = |text: &str| {
         let (name, rest) = text.split_once(':').unwrap();
-        let (filters, rest) = rest.split_once('>').unwrap();
+        let filters = rest.trim_end_matches(['!', '=', '?']);
         let filters = filters.split(',');
         BrokerSource {
             filters: filters
                 .map(|filter| TopicFilter::parse(filter).unwrap())
                 .collect(),
-            destination: rest[..1].parse().unwrap(),
             spills: rest.contains('!'),
             needs_sink_session: rest.contains('='),
             ..source(name, "#", u8::from(!rest.contains('?')))
@@ -58,38 +57,31 @@ fn assign(broker: &Broker, steps: &[&str]) -> String {
 #[test]
 fn new_route_shares_no_session_with_a_route_that_spills() {
     let rows: [(&[&str], _); 7] = [
-        (&["s:a>1!"], "s"),
-        (&["p:a>1 q:b>2"], "p q"),
-        (&["s:a>1! p:b>2 t:c>3! q:d>4"], "p q|s|t"),
-        (&["s:a>1!", "s:a>1! p:b>2 q:c>3"], "s|p q"),
-        (&["p:#>1", "s:#>2! p:#>1"], "p|s"),
-        (&["p:a>1 s:b>2!", "p:a>1", "p:a>1 t:c>3!"], "p|t"),
-        (&["s:a>1!= p:b>2"], "s|p"),
+        (&["s:a!"], "s"),
+        (&["p:a q:b"], "p q"),
+        (&["s:a! p:b t:c! q:d"], "p q|s|t"),
+        (&["s:a!", "s:a! p:b q:c"], "s|p q"),
+        (&["p:#", "s:#! p:#"], "p|s"),
+        (&["p:a s:b!", "p:a", "p:a t:c!"], "p|t"),
+        (&["s:a!= p:b"], "s|p"),
     ];
     for (steps, expected) in rows {
         assert_eq!(assign(&default_broker(), steps), expected, "{steps:?}");
     }
-    assert_eq!(
-        assign(&broker(), &["s:a>1! p:b>2"]),
-        "s p",
-        "client_id is set"
-    );
-    assert_eq!(assign(&default_broker(), &["s:a>1!= p:b>2="]), "s p");
+    assert_eq!(assign(&broker(), &["s:a! p:b"]), "s p", "client_id is set");
+    assert_eq!(assign(&default_broker(), &["s:a!= p:b="]), "s p");
 }
 
 #[test]
 fn new_route_shares_no_session_with_an_overlapping_filter() {
     for (routes, expected) in [
-        ("p:a/#>1 q:a/+/x>2 r:b>3", "p r|q"),
-        ("p:a/#>1 q:a/1>2 r:a/2>3 s:+/2>4", "p|q r|s"),
+        ("p:a/# q:a/+/x r:b", "p r|q"),
+        ("p:a/# q:a/1 r:a/2 s:+/2", "p|q r|s"),
         // Equal filters are one subscription.
-        ("p:a/#>1 q:a/#>2", "p q"),
+        ("p:a/# q:a/#", "p q"),
         // Two sessions would each get a part of a shared subscription's messages.
-        (
-            "p:b/#>1 q:$share/g/a>2 r:$share/g/a,$share/g/b/1>3",
-            "p q r",
-        ),
-        ("p:$share/g/a>1 q:$share/g/a>2!", "p q"),
+        ("p:b/# q:$share/g/a r:$share/g/a,$share/g/b/1", "p q r"),
+        ("p:$share/g/a q:$share/g/a!", "p q"),
     ] {
         assert_eq!(assign(&default_broker(), &[routes]), expected);
     }
@@ -98,21 +90,20 @@ fn new_route_shares_no_session_with_an_overlapping_filter() {
 #[test]
 fn edited_route_stays_in_its_session() {
     let rows = [
-        // Renamed, with another filter, with both, and with or without `spill`.
-        ("p:a/#>1 s:b/#>2!", "t:b/#>2! q:a/#>1", "q|t"),
-        ("p:a/#>1 s:b/#>2!", "p:a/#>1 s:c/#>2!", "p|s"),
-        ("p:a/#>1 s:b/#>2!", "p:a/#>1 t:#>3!", "p|t"),
-        ("p:a/#>1 s:b/#>2!", "p:a/#>1 s:b/#>2", "p|s"),
-        ("p:a/#>1 s:b/#>2", "p:a/#>1 s:b/#>2!", "p s"),
-        ("p:a/#>1 s:b/#>2!", "s:b/#>2!", "|s"),
+        // Reordered, with another filter, and with or without `spill`.
+        ("p:a/# s:b/#!", "s:b/#! p:a/#", "p|s"),
+        ("p:a/# s:b/#!", "p:a/# s:c/#!", "p|s"),
+        ("p:a/# s:b/#!", "p:a/# s:#!", "p|s"),
+        ("p:a/# s:b/#!", "p:a/# s:b/#", "p|s"),
+        ("p:a/# s:b/#", "p:a/# s:b/#!", "p s"),
+        ("p:a/# s:b/#!", "s:b/#!", "|s"),
         // Equal filters.
-        ("p:#>1 s:#>2!", "t:#>2! q:#>1", "q|t"),
-        ("p:#>1 s:#>2!", "s:#>3! p:#>4", "p|s"),
-        ("p:#>1 s:#>2!", "p:#>2! s:#>1", "s|p"),
-        // Split in two.
-        ("p:a>1 s:b,c>2!", "p:a>1 s:b>2! t:c>2", "p|s t"),
+        ("p:# s:#!", "s:#! p:#", "p|s"),
+        ("p:# s:#!", "p:#! s:#", "p|s"),
+        // A new ID is placed like any new route.
+        ("p:a s:b,c!", "p:a s:b! t:c", "p t|s"),
         // Only the need to recognize echoes moves a route.
-        ("p:a>1 s:b>2!", "p:a>1 s:b>2!=", "p s|"),
+        ("p:a s:b!", "p:a s:b!=", "p s|"),
     ];
     for (before, after, expected) in rows {
         assert_eq!(
@@ -196,11 +187,11 @@ async fn store_with_sessions(routes: &str) -> Arc<MemoryStore> {
 #[tokio::test(start_paused = true)]
 async fn route_that_a_reload_adds_is_not_stopped_by_a_full_spool() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-    let (mut fixture, probes) = start(&store, "s:a/#>1!").await;
+    let (mut fixture, probes) = start(&store, "s:a/#!").await;
     probes[0].stall();
     fixture.accept_connection(false).await.expect_idle().await;
     let alarms = fixture.route_table.add_ingress("p", Outcome::Receipt);
-    reload(&fixture, "s:a/#>1! p:b/#>2", &["s"]);
+    reload(&fixture, "s:a/#! p:b/#", &["s"]);
     let [mut first, mut second] = accept_both(&mut fixture, false).await;
     assert_eq!(subscribed(&mut first).await, ["a/#"]);
     assert_eq!(subscribed(&mut second).await, ["b/#"]);
@@ -214,9 +205,9 @@ async fn route_that_a_reload_adds_is_not_stopped_by_a_full_spool() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renamed_routes_with_equal_filters_find_their_backlogs_after_a_restart() {
-    let store = store_with_sessions("p:a/#>1 s:a/#>2!").await;
-    let (mut fixture, probes) = start(&store, "t:a/#>2 q:a/#>1!").await;
+async fn reordered_routes_with_equal_filters_find_their_backlogs_after_a_restart() {
+    let store = store_with_sessions("p:a/# s:a/#!").await;
+    let (mut fixture, probes) = start(&store, "s:a/# p:a/#!").await;
     let [_first, mut second] = accept_both(&mut fixture, true).await;
     deliver(&mut second, "a/#", "a/1").await;
     assert_eq!((probes[0].seen(), probes[1].seen()), (1, 0));
@@ -224,18 +215,16 @@ async fn renamed_routes_with_equal_filters_find_their_backlogs_after_a_restart()
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
+async fn shared_session_keeps_its_routes_and_reports_a_stall() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let mut stored = load_stored_broker(&store).await;
     let rows = stored.session("b", FIRST).0;
     rows.save_session(Vec::new());
-    for filter in ["a/#", "b/#"] {
+    for (route, filter) in [("s", "a/#"), ("p", "b/#")] {
         let id = crate::routes::client::subscription_id(&TopicFilter::parse(filter).unwrap());
-        rows.put_filter(&FilterRow::new(
-            filter,
-            SubscribeOptions::default(),
-            Some(id),
-        ));
+        let mut row = FilterRow::new(filter, SubscribeOptions::default(), Some(id));
+        row.readers.push(route.to_owned());
+        rows.put_filter(&row);
     }
     let stop = CancellationToken::new();
     stop.cancel();
@@ -245,7 +234,7 @@ async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
         .await
         .unwrap();
 
-    let (mut fixture, probes) = start(&store, "s:a/#>1! p:b/#>2").await;
+    let (mut fixture, probes) = start(&store, "s:a/#! p:b/#").await;
     let mut peer = fixture.accept_connection(true).await;
     assert_eq!(subscribed(&mut peer).await, ["a/#", "b/#"]);
     probes[0].stall();
@@ -265,8 +254,8 @@ async fn session_of_an_earlier_build_keeps_its_routes_and_reports_a_stall() {
 
 #[tokio::test(start_paused = true)]
 async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
-    let store = store_with_sessions("p:a/+>1 s:a/#>2!").await;
-    let (mut fixture, probes) = start(&store, "p:a/+>1").await;
+    let store = store_with_sessions("p:a/+ s:a/#!").await;
+    let (mut fixture, probes) = start(&store, "p:a/+").await;
     let [mut first, mut second] = accept_both(&mut fixture, true).await;
     confirm_unsubscribe(&mut second).await;
     // The remaining route has its own copy of this message.
@@ -286,7 +275,7 @@ async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
     assert_eq!(load_stored_broker(&store).await.sessions.len(), 1);
 
     let added = fixture.route_table.add_ingress("t", Outcome::Receipt);
-    reload(&fixture, "p:a/+>1 t:c>3!", &["p"]);
+    reload(&fixture, "p:a/+ t:c!", &["p"]);
     assert!(matches!(first.next().await, Some(Packet::Disconnect(_))));
     drop(first);
     let [_first, mut second] = accept_both(&mut fixture, true).await;
@@ -298,8 +287,8 @@ async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_that_no_route_can_dead_letter_stays_at_the_broker() {
-    let store = store_with_sessions("p:a>1 s:b>2!").await;
-    let (mut fixture, _probes) = start(&store, "p:a>1?").await;
+    let store = store_with_sessions("p:a s:b!").await;
+    let (mut fixture, _probes) = start(&store, "p:a?").await;
     let mut peers = [
         fixture.accept_connection(true).await,
         fixture.accept_connection(true).await,
@@ -315,8 +304,8 @@ async fn backlog_that_no_route_can_dead_letter_stays_at_the_broker() {
 
 #[tokio::test(start_paused = true)]
 async fn filter_that_changes_sessions_keeps_its_backlog_and_is_never_unsubscribed_in_both() {
-    for routes in ["p:a,b>1", "s:b>2!= p:a>1"] {
-        let store = store_with_sessions("p:a>1 s:b>2!").await;
+    for routes in ["p:a,b", "s:b!= p:a"] {
+        let store = store_with_sessions("p:a s:b!").await;
         let (mut fixture, probes) = start(&store, routes).await;
         let [mut first, mut second] = accept_both(&mut fixture, true).await;
         deliver(&mut second, "b", "b").await;
@@ -330,19 +319,19 @@ async fn filter_that_changes_sessions_keeps_its_backlog_and_is_never_unsubscribe
 
 #[tokio::test(start_paused = true)]
 async fn backlog_of_a_moved_filter_reaches_its_route_after_a_restart_and_a_reload() {
-    let store = store_with_sessions("p:a>1 s:b>2!").await;
-    let (mut fixture, _probes) = start(&store, "p:a,b>1").await;
+    let store = store_with_sessions("p:a s:b!").await;
+    let (mut fixture, _probes) = start(&store, "p:a,b").await;
     let [mut first, mut second] = accept_both(&mut fixture, true).await;
     first.expect_idle().await;
     confirm_unsubscribe(&mut second).await;
     second.expect_idle().await;
     fixture.kill().await;
 
-    let (mut fixture, probes) = start(&store, "p:a,b>1").await;
+    let (mut fixture, probes) = start(&store, "p:a,b").await;
     let mut peers = accept_both(&mut fixture, true).await;
     deliver(&mut peers[1], "b", "b").await;
     assert_eq!(probes[0].seen(), 1);
-    reload(&fixture, "p:a,b>1", &["p"]);
+    reload(&fixture, "p:a,b", &["p"]);
     drop(peers);
     let [_first, mut second] = accept_both(&mut fixture, true).await;
     deliver(&mut second, "b", "b").await;
@@ -364,8 +353,8 @@ async fn backlog_of_a_moved_filter_reaches_its_route_after_a_restart_and_a_reloa
 
 #[tokio::test(start_paused = true)]
 async fn backlog_of_a_removed_route_is_not_repeated_to_a_route_with_the_same_filter() {
-    let store = store_with_sessions("p:a>1 s:a>2!").await;
-    let (mut fixture, probes) = start(&store, "p:a>1").await;
+    let store = store_with_sessions("p:a s:a!").await;
+    let (mut fixture, probes) = start(&store, "p:a").await;
     let [_first, mut second] = accept_both(&mut fixture, true).await;
     deliver(&mut second, "a", "a").await;
     assert_eq!(
@@ -377,9 +366,9 @@ async fn backlog_of_a_removed_route_is_not_repeated_to_a_route_with_the_same_fil
 
 #[tokio::test(start_paused = true)]
 async fn moved_filter_stays_in_its_old_session_while_the_broker_refuses_the_new_subscription() {
-    let store = store_with_sessions("p:a>1 s:b>2!").await;
+    let store = store_with_sessions("p:a s:b!").await;
     for is_restarted in [false, true] {
-        let (mut fixture, probes) = start(&store, "p:a,b>1").await;
+        let (mut fixture, probes) = start(&store, "p:a,b").await;
         let [mut first, mut second] = accept_both(&mut fixture, true).await;
         for code in [ReasonCode::from_code(1).unwrap(), ReasonCode::QuotaExceeded] {
             let subscribe = first.expect_subscribe().await;
@@ -404,7 +393,7 @@ async fn moved_filter_stays_in_its_old_session_while_the_broker_refuses_the_new_
 #[tokio::test(start_paused = true)]
 async fn lost_store_leaves_no_subscription_in_two_sessions() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-    let (mut fixture, probes) = start(&store, "s:b>2! p:a>1").await;
+    let (mut fixture, probes) = start(&store, "s:b! p:a").await;
     let [mut first, mut second] = accept_both(&mut fixture, true).await;
     assert_eq!(subscribed(&mut first).await, ["a"]);
     deliver(&mut first, "b", "b").await;
@@ -422,7 +411,7 @@ async fn routes_share_a_session_if_the_broker_allows_one_per_login() {
         broker.common.username = Some("gateway".into());
         route_table.add_ingress("p", Outcome::Receipt);
         let probe = route_table.add_ingress("q", Outcome::Receipt);
-        let sources = sources("p:a/#>1 q:a/1>2");
+        let sources = sources("p:a/# q:a/1");
         let mut fixture =
             Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
         let mut first = fixture.accept_connection(false).await;

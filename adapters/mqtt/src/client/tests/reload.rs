@@ -72,11 +72,7 @@ async fn reload_changes_routes_and_keeps_the_session() {
 
 #[tokio::test(start_paused = true)]
 async fn message_in_flight_during_a_reload_is_not_overtaken() {
-    for (outcome, name) in [
-        (Outcome::Receipt, "one"),
-        (Outcome::Unavailable, "one"),
-        (Outcome::Unavailable, "renamed"),
-    ] {
+    for outcome in [Outcome::Receipt, Outcome::Unavailable] {
         let route_table = MemoryRouteTable::new();
         let old = route_table.add_ingress("one", outcome.clone());
         old.hold();
@@ -88,8 +84,10 @@ async fn message_in_flight_during_a_reload_is_not_overtaken() {
         peer.expect_idle().await;
         assert_eq!(old.held(), 1);
 
-        let new = route_table.add_ingress(name, Outcome::Receipt);
-        fixture.reload(sources(name), Vec::new(), &[]);
+        let new = route_table.add_ingress("one", Outcome::Receipt);
+        let mut renamed = sources("one");
+        renamed[0].route.name = "renamed".into();
+        fixture.reload(renamed, Vec::new(), &[]);
         assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
         let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;

@@ -31,7 +31,6 @@ use self::resync::{Forwarding, SourceResync};
 use super::requests::{BrokerRequests, NEEDS_MQTT_5};
 use super::sink::RouteWaker;
 use super::{OtherSource, SubscriptionStatus, subscription_id};
-use crate::broker::store::rows::ReaderRow;
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
 use crate::config::client::{Broker, BrokerSource};
 use crate::routes::headers::{HeaderCache, MappedProperties};
@@ -255,11 +254,9 @@ impl BrokerRouteSource {
 
     /// Returns whether this source's messages must not overtake those of the retired source.
     fn follows(&self, retired: &Self) -> bool {
-        let (route, old) = (&self.config.route, &retired.config);
-        let is_renamed =
-            || self.config.destination == old.destination && self.config.filters == old.filters;
+        let route = &self.config.route;
         retired.recall != Recall::No
-            && (route.id == old.route.id || is_renamed())
+            && route.id == retired.config.route.id
             && self.defers_acks
             && !route.is_request
     }
@@ -602,12 +599,14 @@ impl BrokerSources {
         sources.any(|source| source.subscribes && source.filters.matches(topic))
     }
 
-    /// Returns the routes that subscribe to `filter` on this connection.
-    pub(crate) fn readers(&self, filter: &TopicFilter) -> Vec<ReaderRow> {
+    /// Returns the IDs of the routes that subscribe to `filter` on this connection.
+    pub(crate) fn readers(&self, filter: &TopicFilter) -> Vec<String> {
         let sources = self.sources.iter();
         let readers =
             sources.filter(|source| source.subscribes && source.config.filters.contains(filter));
-        readers.map(|source| source.config.reader_row()).collect()
+        readers
+            .map(|source| source.config.route.id.to_string())
+            .collect()
     }
 
     /// Returns the filters that are new to the broker's other connections.
@@ -840,7 +839,7 @@ impl BrokerSources {
         let sources = self.sources.iter().chain(&self.retired);
         let names: Vec<_> = sources
             .filter(|source| source.handle.outstanding() > 0)
-            .map(|source| source.config.route.id.as_str())
+            .map(|source| source.config.route.name.as_str())
             .collect();
         names.join(", ")
     }
@@ -855,16 +854,6 @@ impl BrokerSources {
             let reason = reason.filter(|_| source.handle.outstanding() == 0).cloned();
             let state = reason.map_or(ConnectionState::Connected, ConnectionState::Reconnecting);
             source.handle.set_state(state);
-        }
-    }
-}
-
-impl BrokerSource {
-    /// Returns what the store records about the route.
-    pub(crate) fn reader_row(&self) -> ReaderRow {
-        ReaderRow {
-            route: self.route.id.as_str().to_owned(),
-            destination: self.destination,
         }
     }
 }

@@ -188,7 +188,7 @@ impl Egress {
             }
         });
         if timeout(drain, drained).await.is_err() {
-            let (route, unacknowledged) = (&self.config.route.id, self.in_flight());
+            let (route, unacknowledged) = (&self.config.route.name, self.in_flight());
             info!(%route, aborted = unacknowledged, "drain timed out with unacknowledged deliveries");
         }
     }
@@ -592,7 +592,7 @@ impl Egress {
         let now = Instant::now();
         if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.warned_at = Some(now);
-            let (route, topic) = (&self.config.route.id, Untrusted(published.topic.as_str()));
+            let (route, topic) = (&self.config.route.name, Untrusted(published.topic.as_str()));
             warn!(%route, ?topic, "message dropped for a subscriber whose queue is full");
         }
     }

@@ -45,8 +45,8 @@ pub(crate) struct RouteSource {
 }
 
 impl RouteSource {
-    /// Returns whether both feed the same engine. Names do not tell: a renamed route may keep its
-    /// engine, and another route may have taken its name.
+    /// Returns whether both feed the same engine. A route gets another one if it changes between
+    /// requests and one-way messages.
     pub(super) fn has_engine_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.stats, &other.stats)
     }

@@ -9,15 +9,15 @@ use serde_json::{Map, Value, json};
 use tracing::{info, warn};
 use weida_bridge::GatewayId;
 use weida_bridge::adapter::RouteEndSpec;
+use weida_bridge::adapter::source_state::{SourceState, default_name};
 use weida_bridge::engine::Ordering;
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi, code};
-use super::default_consumer::{self, DefaultConsumer};
 use crate::client::library::ServerDetails;
 use crate::client::reason;
-use crate::codec::{Subject, is_literal};
-use crate::config::{SourceConfig, Start, StreamReader};
+use crate::codec::{Subject, is_literal, overlap};
+use crate::config::{SourceConfig, Start};
 use crate::state::ConsumerState;
 
 /// The durable pull consumer that a route needs.
@@ -35,14 +35,7 @@ pub(crate) struct ConsumerSpec {
     /// Whether new messages wait for the unacknowledged ones of an earlier connection. They do not
     /// if the shards of a cluster share the consumer, because those always have some in flight.
     pub(crate) restores_order: bool,
-    consumer: ConsumerName,
-}
-
-/// How a route finds its consumer.
-#[derive(Debug, Clone)]
-enum ConsumerName {
-    Configured(String),
-    Default(DefaultConsumer),
+    name: String,
 }
 
 impl ConsumerSpec {
@@ -63,21 +56,36 @@ impl ConsumerSpec {
             // An ordered route cannot share its consumer with other clients.
             exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
             restores_order: route.source.out_of_order_reason.is_none(),
-            consumer: match &config.consumer {
-                Some(name) => ConsumerName::Configured(name.clone()),
-                None => ConsumerName::Default(DefaultConsumer {
-                    prefix: format!("weida-{gateway}-"),
-                    reader: StreamReader::new(endpoint),
-                    others: {
-                        let (this_reader, all) =
-                            (StreamReader::new(endpoint), config.stream_readers.iter());
-                        all.filter(|reader| **reader != this_reader)
-                            .cloned()
-                            .collect()
-                    },
-                }),
+            name: match &config.consumer {
+                Some(name) => name.clone(),
+                // A consumer's name cannot contain `.`, and a route's ID cannot contain `~`.
+                None => default_name(gateway, &route.route.id).replace('.', "~"),
             },
         })
+    }
+
+    /// Describes the consumer, if it has a default name and so belongs to the route.
+    pub(crate) fn state(&self) -> Option<SourceState> {
+        if self.config.consumer.is_some() {
+            return None;
+        }
+        let consumer = format!("consumer {:?} of stream {:?}", self.name, self.stream);
+        Some(SourceState::AtBroker(consumer))
+    }
+
+    /// Returns whether `config` is that of the route's default consumer from a time when the route
+    /// read none of its current subjects.
+    fn is_of_other_source(&self, config: &Value) -> bool {
+        if self.config.consumer.is_some() || !self.config.manages_consumer() {
+            return false;
+        }
+        let before = filter_subjects(config);
+        // No filter stands for the whole stream.
+        if before.is_empty() || self.filters.is_empty() {
+            return false;
+        }
+        let was_read = |filter: &Subject| before.iter().any(|old| overlap(old, filter.as_str()));
+        !self.filters.iter().any(was_read)
     }
 
     /// Describes the first setting of a consumer's configuration that the route cannot use.
@@ -142,14 +150,19 @@ pub(crate) async fn bind_consumer(
         ensure_stream(api, spec).await?;
     }
     let stream = &*spec.stream;
-    let consumer = &*match &spec.consumer {
-        ConsumerName::Configured(name) => name.clone(),
-        ConsumerName::Default(default) => default_consumer::resolve(api, stream, default).await?,
-    };
+    let consumer = &*spec.name;
     let required = required_config(spec);
     let info_endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
     let found = api.request(&info_endpoint, &json!({})).await;
     let (existing, was_created) = match found {
+        // Its position is past messages of the new subjects that the route has never received.
+        Ok(existing) if spec.is_of_other_source(config(&existing)) => {
+            info!(stream, consumer, "replacing consumer of other subjects");
+            let endpoint = format!("CONSUMER.DELETE.{stream}.{consumer}");
+            api.request(&endpoint, &json!({})).await?;
+            let created = create_consumer(api, spec, consumer, required.clone()).await?;
+            (created, true)
+        }
         Ok(existing) => (existing, false),
         Err(error) if error.is(code::NO_CONSUMER) && spec.config.manages_consumer() => {
             info!(stream, consumer, "creating consumer");
@@ -219,7 +232,7 @@ fn config(info: &Value) -> &Value {
 }
 
 /// Returns the filter subjects of a consumer's configuration, sorted.
-pub(super) fn filter_subjects(config: &Value) -> Vec<&str> {
+fn filter_subjects(config: &Value) -> Vec<&str> {
     let many = config["filter_subjects"].as_array().into_iter().flatten();
     let all = many
         .chain([&config["filter_subject"]])
@@ -235,12 +248,6 @@ fn required_config(spec: &ConsumerSpec) -> Map<String, Value> {
     let mut required = Map::new();
     let mut set = |key: &str, value: Value| required.insert(key.to_owned(), value);
     set("ack_policy", json!("explicit"));
-    if let ConsumerName::Default(default) = &spec.consumer {
-        set(
-            "description",
-            json!(default_consumer::description(&default.reader)),
-        );
-    }
     let subjects: Vec<&str> = spec.filters.iter().map(Subject::as_str).collect();
     match subjects[..] {
         [] => None,
@@ -504,7 +511,7 @@ mod tests {
             in_flight: 256,
             exclusive: false,
             restores_order: true,
-            consumer: ConsumerName::Configured("weida".to_owned()),
+            name: "weida".to_owned(),
         };
         change(&mut spec);
         spec

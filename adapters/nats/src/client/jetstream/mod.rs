@@ -4,12 +4,10 @@
 //! | --- | --- |
 //! | `api` | API requests and their errors |
 //! | `consumer` | finds, creates and validates a durable consumer |
-//! | `default_consumer` | finds the consumer of a route that does not name one |
 //! | `stored` | reads individual messages, such as the value of a key |
 
 mod api;
 mod consumer;
-mod default_consumer;
 mod stored;
 
 pub(crate) use api::{ApiError, JetStreamApi, code, parse_pub_ack, parse_response};

@@ -12,6 +12,7 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use weida_bridge::adapter::source_state::StateRecorder;
 use weida_bridge::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
@@ -39,6 +40,7 @@ pub(crate) struct StreamSource {
     id_salt: u64,
     converter: Converter,
     source: SourceHandle,
+    recorder: StateRecorder,
     acks: Vec<Ack>,
     pending: PendingAcks,
     /// Messages that have not been offered to the route, because earlier ones may be missing.
@@ -64,6 +66,7 @@ impl StreamSource {
         api_prefix: Box<str>,
         converter: Converter,
         source: SourceHandle,
+        recorder: StateRecorder,
     ) -> Self {
         Self {
             spec,
@@ -72,6 +75,7 @@ impl StreamSource {
             id_salt: 0,
             converter,
             source,
+            recorder,
             acks: Vec::new(),
             pending: PendingAcks::default(),
             received: Vec::new(),

@@ -15,6 +15,7 @@ mod subscribe;
 mod watch;
 
 use weida_bridge::RouteTableError;
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder, row_key};
 use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 
 use self::consume::StreamSource;
@@ -34,21 +35,25 @@ pub(crate) fn source(
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
     let api = broker.nats.api_prefix();
+    let recorder = StateRecorder::new(cx, &route, &broker.name);
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        let name = cx.routes.stable_name(&route.id);
-        let owner = [name.as_str(), &*broker.name, bucket.as_str()];
         let is_two_way = broker.two_way_buckets.contains(bucket);
         // The route that writes to a two-way bucket restores its vanished keys.
-        let forwarded = match is_two_way {
-            true => ForwardedKeys::disabled(),
-            false => ForwardedKeys::new(cx.process.store.clone(), owner),
+        let forwarded = if is_two_way {
+            ForwardedKeys::disabled()
+        } else {
+            let row_prefix = row_key(&route.id, &["bucket", &broker.name, bucket]);
+            let state = SourceState::Stored(format!("the forwarded keys of bucket {bucket:?}"));
+            ForwardedKeys::new(cx.process.store.clone(), row_prefix).reported_as(recorder, state)
         };
         Box::new(BucketSource::new(
             bucket, keys, api, is_two_way, forwarded, converter, source,
         ))
     } else if let Some(spec) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
-        Box::new(StreamSource::new(&route, spec, api, converter, source))
+        Box::new(StreamSource::new(
+            &route, spec, api, converter, source, recorder,
+        ))
     } else {
         Box::new(SubjectSource::new(endpoint, converter, source))
     })

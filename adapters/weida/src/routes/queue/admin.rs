@@ -72,7 +72,10 @@ impl QueueControl for QueueLease {
         let (queue, limits) = (&self.queue, self.queue.limits());
         let routes = self.store.routes.lock().clone();
         let info = |stats: QueueStats| QueueInfo {
-            routes: routes.iter().map(|route| route.id().to_string()).collect(),
+            routes: routes
+                .iter()
+                .map(|route| route.name().to_string())
+                .collect(),
             messages: stats.messages,
             bytes: stats.bytes,
             unacknowledged: stats.unacknowledged,

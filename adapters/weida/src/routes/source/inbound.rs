@@ -50,7 +50,7 @@ impl ReadErrorExt for ReadError {
         acl.count_rejection(RefusedOp::Publish, cause);
         info!(
             code = "WEI002",
-            route = %route.id(),
+            route = %route.name(),
             listener = acl.listener(),
             cause = cause.as_str(),
             reason = self.reason(),

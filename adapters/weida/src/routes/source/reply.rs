@@ -178,7 +178,7 @@ async fn send_reply(
     let sent = timeout(REPLY_TIMEOUT, send).await;
     let sent = sent.unwrap_or(Err(weida::Error::Expired));
     sent.unwrap_or_else(|error| {
-        debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
+        debug!(route = %route.name(), err = %error, "failed to send the reply to the requester");
         None
     })
 }

@@ -87,11 +87,7 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         };
         let routes = socket_routes(plan.next);
         let gate = Arc::clone(&socket_context.gate);
-        // A route gets another engine if its name passes to another route, for example.
-        let current = Arc::clone(&socket_context.component_context.lock().routes);
-        let keeps_engine = |id| Arc::ptr_eq(&current.stats(id), &cx.routes.stats(id));
-        let keeps_source = routes.sources == socket_routes(plan.current).sources
-            && routes.sources.iter().all(|end| keeps_engine(&end.route.id));
+        let keeps_source = routes.sources == socket_routes(plan.current).sources;
         let source = (!keeps_source).then(|| SourceForwarder::new(&socket_context, &routes, &cx));
         let routes = ReplaceRoutes {
             source: source.transpose()?.map(|source| (next_source, source)),

@@ -257,7 +257,7 @@ pub(super) fn check_routes<R: SocketRole>(
     {
         for other in others {
             report!(out, error "E034" at other.spec.section.location(),
-                "`{name}` is {socket}, and route `{}` already reads it", first.spec.route.id;
+                "`{name}` is {socket}, and route `{}` already reads it", first.spec.route.name;
                 help: "add another socket for this route; only `sub` can feed several routes");
         }
     }

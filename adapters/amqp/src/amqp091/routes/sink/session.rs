@@ -382,7 +382,7 @@ impl<'a> PublishSession<'a> {
         sink.pacing.on_confirmed(&message.routing_key);
         if !std::mem::replace(&mut self.has_routed, true) {
             sink.connection.backoff.reset();
-            sink.metrics.set_problem(&sink.config.route.id, None);
+            sink.metrics.set_problem(&sink.config.route.name, None);
         }
         if message.correlation_id.is_some() {
             return;

@@ -33,7 +33,7 @@ use crate::metrics::BrokerMetrics;
 pub(crate) use reserved::node_name;
 pub(crate) use sink::{NodeWriter, rabbitmq_queue_address};
 pub(crate) use source::NodeReader;
-pub(crate) use subscriptions::{Subscription, is_exchange, may_be_topic, restore_subscriptions};
+pub(crate) use subscriptions::{is_exchange, may_be_topic};
 
 /// How a route stopped using a connection without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

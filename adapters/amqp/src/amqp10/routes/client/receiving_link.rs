@@ -263,7 +263,7 @@ impl<'a> ReceivingLink<'a> {
         else {
             return false;
         };
-        let (route, address) = (&reader.config.route.id, &reader.config.address);
+        let (route, address) = (&reader.config.route.name, &reader.config.address);
         let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
         warn!(%route, reason, "message is undeliverable");
         reader.metrics.set_problem(route, Some(&reason));

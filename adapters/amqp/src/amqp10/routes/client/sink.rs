@@ -128,7 +128,7 @@ impl NodeWriter {
                 sending.end(result)
             }
         };
-        let link = (&self.config.route.id, &*self.config.address);
+        let link = (&self.config.route.name, &*self.config.address);
         link_ended(result, link, &self.metrics, |state| self.set_state(state))
     }
 
@@ -143,9 +143,9 @@ impl NodeWriter {
         };
         let request = LinkRequest::writer(&self.link_name, &self.config);
         let (link, _) = connection.attach(request).await?;
-        self.metrics.set_problem(&route.id, None);
+        self.metrics.set_problem(&route.name, None);
         self.sink.set_state(ConnectionState::Connected);
-        info!(route = %route.id, address, "destination ready");
+        info!(route = %route.name, address, "destination ready");
         Ok(SendingLink {
             writer: self,
             link,
@@ -517,7 +517,7 @@ impl SendingLink<'_> {
             }
         };
         if suspect.is_none() {
-            let route = &writer.config.route.id;
+            let route = &writer.config.route.name;
             warn!(%route, error = detail, "link failed; sending messages one at a time");
         }
         // An uncertain message keeps its backoff, so that other keys get their turn.

@@ -7,18 +7,19 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
 use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SessionRef, SourceHandle};
 
 use super::receiving_link::ReceivingLink;
 use super::reserved::reply_node;
 use super::streams::{StreamKind, refuses_start};
-use super::subscriptions::{is_exchange, may_be_topic};
+use super::subscriptions::{is_exchange, link_name, may_be_topic};
 use super::{ServeEnd, link_ended};
 use crate::amqp10::client::{
     BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product, keeps_messages,
 };
 use crate::amqp10::codec::Condition;
-use crate::amqp10::config::broker::NodeSource;
+use crate::amqp10::config::broker::{Broker, NodeSource};
 use crate::amqp10::config::listener::Body;
 use crate::amqp10::routes::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
@@ -33,10 +34,9 @@ pub(crate) struct NodeReader {
     pub(super) source: SourceHandle,
     pub(super) metrics: Arc<BrokerMetrics>,
     session: Arc<SessionRef>,
-    /// The link name, which also names a durable subscription. It is set once the store is read.
-    pub(crate) link_name: Box<str>,
-    /// Whether the broker may have confirmed a link of this name, now or before a restart.
-    pub(crate) may_resume: bool,
+    /// The link name, which also names a durable subscription.
+    pub(super) link_name: Box<str>,
+    recorder: StateRecorder,
     /// The kind of stream that the address may be on the current connection.
     pub(super) stream: Option<StreamKind>,
     position: StreamPosition,
@@ -45,19 +45,20 @@ pub(crate) struct NodeReader {
 impl NodeReader {
     pub(crate) fn new(
         config: NodeSource,
+        broker: &Broker,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         session: &Arc<SessionRef>,
     ) -> Result<Self, RouteTableError> {
-        let id = &config.route.id;
+        let route = &config.route;
         Ok(Self {
-            source: cx.source(id)?,
+            source: cx.source(&route.id)?,
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
-            link_name: Box::default(),
-            may_resume: false,
+            link_name: link_name(broker.container_id(), &config).into(),
+            recorder: StateRecorder::new(cx, route, &broker.name),
             stream: None,
-            position: StreamPosition::new(id.clone(), config.from.stream_offset),
+            position: StreamPosition::new(route.name.clone(), config.from.stream_offset),
             config,
         })
     }
@@ -90,7 +91,7 @@ impl NodeReader {
         if let Err(ClientError::Detached(_) | ClientError::Timeout) = &result {
             self.metrics.consumer_cancelled.inc();
         }
-        let link = (&self.config.route.id, &*self.config.address);
+        let link = (&self.config.route.name, &*self.config.address);
         link_ended(result, link, &self.metrics, |state| self.set_state(state))
     }
 
@@ -112,7 +113,7 @@ impl NodeReader {
             }
             let link = link?;
             self.position.on_subscribed(Instant::now());
-            let placeholder = StreamPosition::new(self.config.route.id.clone(), None);
+            let placeholder = StreamPosition::new(self.config.route.name.clone(), None);
             let mut position = std::mem::replace(&mut self.position, placeholder);
             let result = ReceivingLink::new(self, link, &mut position)
                 .run(connection, stop, drain)
@@ -148,16 +149,25 @@ impl NodeReader {
             request.set_filter(name, value, self.stream.is_none());
         }
         let (config, address) = (&self.config, &*self.config.address);
-        let (route, is_rabbitmq) = (&config.route.id, connection.product() == Product::RabbitMq);
+        let (route, is_rabbitmq) = (
+            &config.route.name,
+            connection.product() == Product::RabbitMq,
+        );
         let wants_subscription = config.wants_subscription() && may_be_topic(&config.from, address);
         // RabbitMQ has no durable subscriptions, and would declare a queue with this durability.
         let is_durable = wants_subscription && !is_rabbitmq;
+        let state = SourceState::AtBroker(format!(
+            "subscription {:?} (if {address:?} is a topic)",
+            self.link_name
+        ));
         if is_durable {
             request.set_durable();
-            request.may_resume = self.may_resume;
+            request.may_resume = self.recorder.contains(&state);
         }
         let (link, response) = connection.attach(request).await?;
-        self.may_resume = true;
+        if is_durable {
+            self.recorder.record(state);
+        }
         let is_volatile = wants_subscription
             && match is_rabbitmq {
                 true => is_exchange(address),

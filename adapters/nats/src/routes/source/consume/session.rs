@@ -109,6 +109,9 @@ impl<'a> ConsumerSession<'a> {
                 bind_consumer(&api, &server_info, &consumer.spec),
             )
             .await??;
+        if let Some(state) = consumer.spec.state() {
+            consumer.recorder.record(state);
+        }
         consumer.set_id_salt(&bound.name);
         let ack_inbox = client.new_inbox();
         let confirmations = client.subscribe(&format!("{ack_inbox}.*"), None).await;

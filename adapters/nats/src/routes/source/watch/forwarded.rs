@@ -5,7 +5,7 @@
 //! stored, so that this also works after a restart.
 //!
 //! ```text
-//! N H(route, broker, bucket) H(key)    the key
+//! O H(route ID) H(broker, bucket) H(key)    the key
 //! ```
 
 use std::collections::HashSet;
@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tracing::warn;
+use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
 use weida_bridge::store::{Batch, KeyRange, key_hash, record};
 use weida_bridge::{Store, StoreError};
 
 /// Maximum number of keys, which is also the most that a server lists in one response.
 pub(super) const MAX_KEYS: usize = 100_000;
-const TABLE: u8 = b'N';
 const VERSION: u8 = 1;
 /// Maximum number of rows that are read or written at once.
 const BATCH_ROWS: usize = 1024;
@@ -30,28 +30,44 @@ pub(in crate::routes::source) struct ForwardedKeys {
     unsaved: HashSet<Box<str>>,
     store: Option<Arc<dyn Store>>,
     row_prefix: Vec<u8>,
+    /// The report that is due when the first rows are written.
+    unreported: Option<(StateRecorder, SourceState)>,
     is_loaded: bool,
     max_keys: usize,
 }
 
 impl ForwardedKeys {
-    /// Creates the set of `owner`: a route, its broker and its bucket.
-    pub(in crate::routes::source) fn new(store: Option<Arc<dyn Store>>, owner: [&str; 3]) -> Self {
+    /// Creates the set whose rows have keys that start with `row_prefix`.
+    pub(in crate::routes::source) fn new(
+        store: Option<Arc<dyn Store>>,
+        row_prefix: Vec<u8>,
+    ) -> Self {
         Self {
             keys: HashSet::new(),
             unsaved: HashSet::new(),
             store,
-            row_prefix: [&[TABLE][..], &key_hash(&owner.map(str::as_bytes))].concat(),
+            row_prefix,
+            unreported: None,
             is_loaded: false,
             max_keys: MAX_KEYS,
         }
+    }
+
+    /// Reports the set as `state` once it has rows.
+    pub(in crate::routes::source) fn reported_as(
+        mut self,
+        recorder: StateRecorder,
+        state: SourceState,
+    ) -> Self {
+        self.unreported = Some((recorder, state));
+        self
     }
 
     /// Creates a set that stays empty, so that no key is ever found to have vanished.
     pub(in crate::routes::source) fn disabled() -> Self {
         Self {
             max_keys: 0,
-            ..Self::new(None, [""; 3])
+            ..Self::new(None, Vec::new())
         }
     }
 
@@ -105,6 +121,9 @@ impl ForwardedKeys {
         let Some(store) = self.store.as_ref().filter(|_| !self.unsaved.is_empty()) else {
             return;
         };
+        if let Some((recorder, state)) = self.unreported.take() {
+            recorder.record(state);
+        }
         let unsaved: Vec<&str> = self.unsaved.iter().map(|key| &**key).collect();
         for keys in unsaved.chunks(BATCH_ROWS) {
             let mut batch = Batch::new();

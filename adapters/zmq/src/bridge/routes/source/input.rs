@@ -150,7 +150,7 @@ impl RouteInput {
                 .is_none_or(|last| now >= last + WARNING_INTERVAL)
         {
             self.last_warning = Some(now);
-            let route = &self.config.route.id;
+            let route = &self.config.route.name;
             warn!(%route, %cause, reason, "cannot forward a ZeroMQ message");
         }
         converted

@@ -57,7 +57,7 @@ impl OutgoingAddress {
                     Ok(None) => break,
                     Err(error) => {
                         warn!(
-                            route = %self.config.route.id,
+                            route = %self.config.route.name,
                             %error,
                             "failed to load messages of a closed durable link, retrying"
                         );

@@ -1,0 +1,250 @@
+//! The state that the source of a route keeps, at its broker or in the store.
+//!
+//! It belongs to the route's [ID](Route::id). An adapter names an object at a broker with
+//! [`default_name`], keys its rows with [`row_key`], and reports both to a [`StateRecorder`]. The
+//! gateway can then tell the operator what a removed route has left behind.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tracing::warn;
+
+use super::context::ComponentContext;
+use crate::engine::route::Route;
+use crate::message::route_id::RouteId;
+use crate::store::{Batch, KeyRange, Store, StoreError, key_hash, record};
+
+/// The first byte of each [`row_key`].
+const TABLE: u8 = b'O';
+/// The key of the row that holds the [`SourceStates`].
+const KEY: Bytes = Bytes::from_static(b"!sources");
+const VERSION: u8 = 1;
+/// Maximum number of entries per route. An edit of `from` can add one, which replaces the oldest.
+const MAX_ENTRIES: usize = 16;
+/// Maximum number of rows that are deleted at once.
+const BATCH_ROWS: usize = 1024;
+/// The pause after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns the name of a route's queue, consumer or group if the configuration names none.
+///
+/// `gateway` is the ID of the installation or cluster, so that two of them do not split the
+/// messages of a route.
+#[must_use]
+pub fn default_name(gateway: impl fmt::Display, route: &RouteId) -> String {
+    format!("weida-{gateway}-{route}")
+}
+
+/// Returns the key of a route's row about `source`, or the prefix of several such keys.
+#[must_use]
+pub fn row_key(route: &RouteId, source: &[&str]) -> Vec<u8> {
+    let fields: Vec<_> = source.iter().map(|field| field.as_bytes()).collect();
+    let mut key = route_prefix(route.as_str());
+    key.extend(key_hash(&fields));
+    key
+}
+
+fn route_prefix(route: &str) -> Vec<u8> {
+    let mut prefix = vec![TABLE];
+    prefix.extend(key_hash(&[route.as_bytes()]));
+    prefix
+}
+
+/// A piece of a source's state, with its description for the operator, such as `queue "q"`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SourceState {
+    /// An object with a default name at the broker.
+    AtBroker(String),
+    /// Rows with a [`row_key`].
+    Stored(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Entry {
+    state: SourceState,
+    /// The name of the `[[broker]]` table.
+    broker: String,
+}
+
+impl fmt::Display for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.state {
+            SourceState::AtBroker(object) => write!(f, "{object} at broker {:?}", self.broker),
+            SourceState::Stored(rows) => f.write_str(rows),
+        }
+    }
+}
+
+/// The state that all sources have reported. It is a [shared value](super::Process::shared).
+#[derive(Debug, Default)]
+pub struct SourceStates {
+    /// By route ID. The entry that was reported last comes last.
+    routes: Mutex<BTreeMap<String, Vec<Entry>>>,
+    changed: Notify,
+}
+
+impl SourceStates {
+    /// Reads the reports of earlier runs. Call this before the sources start.
+    ///
+    /// A row that cannot be read is ignored, because the running routes report their state again.
+    pub async fn load(&self, store: &dyn Store) {
+        if let Ok(Some(row)) = store.get(KEY).await
+            && let Ok(routes) = record::decode(&KEY, VERSION, &row)
+        {
+            *self.routes.lock() = routes;
+        }
+    }
+
+    /// Writes each change to the store, and retries if that fails. Never returns.
+    pub async fn save_changes(&self, store: &dyn Store) {
+        loop {
+            self.changed.notified().await;
+            while self.save(store).await.is_err() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn save(&self, store: &dyn Store) -> Result<(), StoreError> {
+        let row = record::encode(&KEY, VERSION, &*self.routes.lock());
+        let batch = Batch::new().put(KEY, row).with_reserve();
+        store.batch(batch).await?.await
+    }
+
+    /// Describes the state of each route whose ID `select` accepts.
+    #[must_use]
+    pub fn describe(&self, select: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
+        let routes = self.routes.lock();
+        routes
+            .iter()
+            .filter(|(id, _)| select(id))
+            .map(|(id, entries)| (id.clone(), entries.iter().map(Entry::to_string).collect()))
+            .collect()
+    }
+
+    /// Deletes the rows of a route that is not running, and forgets its objects at brokers.
+    ///
+    /// # Errors
+    /// Fails if the store does. The route then stays listed.
+    pub async fn discard(&self, route: &str, store: Option<&dyn Store>) -> Result<(), StoreError> {
+        if let Some(store) = store {
+            delete_rows(store, KeyRange::prefix(route_prefix(route))).await?;
+        }
+        self.routes.lock().remove(route);
+        self.changed.notify_one();
+        Ok(())
+    }
+}
+
+async fn delete_rows(store: &dyn Store, mut range: KeyRange) -> Result<(), StoreError> {
+    loop {
+        let rows = store.scan(range.clone(), BATCH_ROWS).await?;
+        let Some((last, _)) = rows.last() else {
+            return Ok(());
+        };
+        range = range.after(last);
+        let mut batch = Batch::new();
+        for (key, _) in rows {
+            batch = batch.delete(key);
+        }
+        store.batch(batch).await?.await?;
+    }
+}
+
+/// The handle through which one source reports its state.
+#[derive(Debug, Clone)]
+pub struct StateRecorder {
+    states: Arc<SourceStates>,
+    id: RouteId,
+    name: RouteId,
+    broker: String,
+}
+
+impl StateRecorder {
+    /// Creates the recorder of a route that reads from the `[[broker]]` named `broker`.
+    #[must_use]
+    pub fn new(cx: &ComponentContext, route: &Route, broker: &str) -> Self {
+        Self {
+            states: cx.shared(),
+            id: route.id.clone(),
+            name: route.name.clone(),
+            broker: broker.to_owned(),
+        }
+    }
+
+    /// Returns whether the route has reported `state`, in this run or an earlier one.
+    #[must_use]
+    pub fn contains(&self, state: &SourceState) -> bool {
+        let routes = self.states.routes.lock();
+        let mut entries = routes.get(self.id.as_str()).into_iter().flatten();
+        entries.any(|entry| entry.state == *state)
+    }
+
+    /// Reports that `state` exists. A route uses one object at a broker at a time, so reporting
+    /// another one logs that the previous one is left behind.
+    pub fn record(&self, state: SourceState) {
+        let mut routes = self.states.routes.lock();
+        let entries = routes.entry(self.id.to_string()).or_default();
+        let is_at_broker = |state: &SourceState| matches!(state, SourceState::AtBroker(_));
+        let previous = entries
+            .iter()
+            .rfind(|entry| is_at_broker(&entry.state) == is_at_broker(&state));
+        if let Some(previous) = previous {
+            if previous.state == state && previous.broker == self.broker {
+                return;
+            }
+            if previous.state != state && is_at_broker(&state) {
+                warn!(code = "RTE022", route = %self.name, object = %previous,
+                    "route no longer reads an object that it created at the broker");
+            }
+        }
+        entries.retain(|entry| entry.state != state);
+        if entries.len() >= MAX_ENTRIES {
+            entries.remove(0);
+        }
+        let broker = self.broker.clone();
+        entries.push(Entry { state, broker });
+        self.states.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryRouteTable;
+    use crate::message::names::{Template, WEIDA};
+    use crate::store::MemoryStore;
+
+    #[tokio::test]
+    async fn state_is_listed_after_a_restart_until_its_route_is_discarded() {
+        let cx = MemoryRouteTable::new().context();
+        let store = MemoryStore::new(64, 1 << 16);
+        let key = |id: &str| Bytes::from(row_key(&id.into(), &["log"]));
+        for id in ["a", "b"] {
+            let route = Route::new(id.into(), Template::identity(&WEIDA));
+            for broker in ["old", "new"] {
+                let recorder = StateRecorder::new(&cx, &route, broker);
+                recorder.record(SourceState::AtBroker("queue".into()));
+                recorder.record(SourceState::Stored("position".into()));
+            }
+            let batch = Batch::new().put(key(id), vec![1]);
+            store.batch(batch).await.unwrap().await.unwrap();
+        }
+        cx.shared::<SourceStates>().save(&store).await.unwrap();
+
+        let states = SourceStates::default();
+        states.load(&store).await;
+        states.discard("a", Some(&store)).await.unwrap();
+        let listed = states.describe(|_| true);
+        assert_eq!(listed.len(), 1);
+        assert_eq!(listed["b"], ["queue at broker \"new\"", "position"]);
+        assert!(store.get(key("a")).await.unwrap().is_none());
+        assert!(store.get(key("b")).await.unwrap().is_some());
+    }
+}

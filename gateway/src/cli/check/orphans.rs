@@ -1,0 +1,46 @@
+//! Reports the state of a running gateway that a configuration would leave without a route.
+
+use std::os::unix::net::UnixStream;
+
+use serde_json::Value;
+
+use crate::cli::admin_client::{AdminClient, sanitize};
+use crate::cli::terminal;
+use crate::config::Config;
+use crate::route::OwnedState;
+
+/// Like [`print()`], for the gateway at the admin socket of `config`, if one runs there.
+pub(super) fn print_local(config: &Config) {
+    if let Some(socket) = &config.admin.socket
+        && UnixStream::connect(&socket.path).is_ok()
+    {
+        print(&AdminClient::at_socket(socket.path.clone()), config);
+    }
+}
+
+/// Prints a line for each ID that has state and is not in `config`.
+pub(super) fn print(client: &AdminClient, config: &Config) {
+    // A standby runs no routes.
+    if client.is_standby() {
+        return;
+    }
+    let Ok(items) = client.all_pages("/api/v1/spools", "&running=true") else {
+        terminal::note("cannot tell whether state would be left without a route");
+        return;
+    };
+    for item in items {
+        let Ok(state) = serde_json::from_value::<OwnedState>(item) else {
+            continue;
+        };
+        let mut routes = config.routes.iter().chain(&config.disabled_routes);
+        if state.is_queue() || routes.any(|config| config.route.id.as_str() == state.route) {
+            continue;
+        }
+        let line = format!(
+            "the state of `{}` would be left without a route: {state}; to keep it, {}",
+            state.route,
+            state.how_to_keep()
+        );
+        terminal::out(sanitize(&Value::String(line)));
+    }
+}

@@ -1,0 +1,67 @@
+//! Describes the state that belongs to a route ID, for alarms and commands.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weida_bridge::adapter::RETURN_SUFFIX;
+
+use crate::config::DEAD_LETTER_SUFFIX;
+
+/// The state that belongs to one route ID.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct OwnedState {
+    /// Route ID. For a weida queue, `queue:PATH` or `subscriptions:PATH`.
+    pub(crate) route: String,
+    /// Number of spooled messages and dead letters.
+    pub(crate) messages: u64,
+    /// The source's stored positions, and its objects with default names at brokers.
+    pub(crate) source_state: Vec<String>,
+}
+
+impl OwnedState {
+    /// Returns whether the owner is a weida queue. A route's ID cannot contain a colon.
+    pub(crate) fn is_queue(&self) -> bool {
+        self.route.contains(':')
+    }
+
+    /// Returns the change to the configuration that gives the state an owner.
+    pub(crate) fn how_to_keep(&self) -> String {
+        if self.is_queue() {
+            return "configure the queue again".to_owned();
+        }
+        let id = &self.route;
+        let mut advice = format!("add `id = {id:?}` to its route");
+        for suffix in [DEAD_LETTER_SUFFIX, RETURN_SUFFIX] {
+            if let Some(origin) = id.strip_suffix(suffix) {
+                advice += &format!(" (or `id = {origin:?}` to the route that it was derived from)");
+            }
+        }
+        advice
+    }
+
+    /// Returns the text of the alarm for an ID that no route has.
+    pub(crate) fn orphan_alarm(&self) -> String {
+        let id = &self.route;
+        let keep = self.how_to_keep();
+        let mut text = format!("state without a route: {self}; to take it back, {keep}");
+        if self.messages > 0 {
+            text += &format!(", or run `weida-gateway spool move {id} --to ROUTE`");
+        }
+        text += &format!("; to delete it, run `weida-gateway spool discard {id}`");
+        if !self.source_state.is_empty() {
+            text += " after deleting any listed object at its broker";
+        }
+        text
+    }
+}
+
+impl fmt::Display for OwnedState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = self.source_state.clone();
+        if self.messages > 0 {
+            parts.insert(0, format!("{} stored messages", self.messages));
+        }
+        f.write_str(&parts.join(", "))
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the state of route IDs, and gives access to that of routes that are not running.
+
+use std::collections::BTreeMap;
+
+use weida_bridge::adapter::source_state::SourceStates;
+use weida_bridge::{RouteId, StoreError};
+
+use super::{EngineKey, RouteRegistry, RouteSet};
+use crate::route::{Orphan, OrphanError, OwnedState};
+
+impl RouteRegistry {
+    /// Returns the state of each ID that has any, sorted by ID. The state that running routes use is
+    /// left out, unless `with_running` is set.
+    pub(crate) fn owned_state(&self, with_running: bool) -> Vec<OwnedState> {
+        let active = self.active.load();
+        let mut messages = BTreeMap::new();
+        if let Some(persistence) = self.persistence() {
+            messages.extend(persistence.unopened_spools());
+        }
+        for (key, known) in self.known.lock().iter() {
+            let running = active.get(&key.id);
+            if !with_running && running.is_some_and(|route| EngineKey::of(route.config()) == *key) {
+                continue;
+            }
+            let count = known.route.stored_messages();
+            if count > 0 {
+                // The two engines that an ID can have share their dead letters.
+                let listed = messages.entry(key.id.to_string()).or_default();
+                *listed = count.max(*listed);
+            }
+        }
+        let states = self.process.shared::<SourceStates>();
+        let mut sources = states.describe(|id| with_running || active.get(&id.into()).is_none());
+        for id in sources.keys() {
+            messages.entry(id.clone()).or_default();
+        }
+        let describe = |(route, messages)| OwnedState {
+            source_state: sources.remove(&route).unwrap_or_default(),
+            route,
+            messages,
+        };
+        messages.into_iter().map(describe).collect()
+    }
+
+    /// Returns exclusive access to the messages of an ID that has state and is not running.
+    pub(crate) fn orphan(&self, id: &str) -> Result<Orphan, OrphanError> {
+        if !self
+            .owned_state(false)
+            .iter()
+            .any(|state| state.route == id)
+        {
+            return Err(OrphanError::NotFound);
+        }
+        self.shared(EngineKey::with_spool(id.into())).orphan()
+    }
+
+    /// Deletes the positions of an ID and forgets its objects at brokers, unless a route uses them.
+    pub(crate) async fn discard_source_state(&self, id: &str) -> Result<(), StoreError> {
+        if self.active().get(&id.into()).is_some() {
+            return Ok(());
+        }
+        let states = self.process.shared::<SourceStates>();
+        states.discard(id, self.process.store.as_deref()).await
+    }
+
+    /// Returns the ID of the route to which the messages of `id` are being moved.
+    pub(crate) fn move_target(&self, id: &str) -> Option<String> {
+        self.persistence()?.moves().target(id)
+    }
+
+    /// Continues the moves that the last run did not finish. Call this at startup, before `routes`
+    /// are activated.
+    pub(crate) async fn resume_moves(&self, routes: &RouteSet) {
+        let Some(persistence) = self.persistence() else {
+            return;
+        };
+        let moves = persistence.moves();
+        for (from, to) in moves.all() {
+            let from = RouteId::new(&from);
+            if routes.get(&from).is_none()
+                && let Some(target) = routes.get(&RouteId::new(&to))
+                && let Ok(orphan) = self.orphan(from.as_str())
+                && orphan.start_move(target).await.is_ok()
+            {
+                continue;
+            }
+            moves.finish(from.as_str());
+        }
+        // After a failure, the next start decides again.
+        let _: Result<(), StoreError> = moves.save().await;
+    }
+}

@@ -1,0 +1,78 @@
+//! The record of each `spool move` in progress, by which a restart continues it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use weida_bridge::store::{Batch, record};
+use weida_bridge::{Store, StoreError};
+
+/// The key of the row, whose value is [`Targets`].
+const KEY: Bytes = Bytes::from_static(b"!moves");
+const VERSION: u8 = 1;
+
+/// The ID of the route that takes the messages, by the ID that has them.
+type Targets = BTreeMap<String, String>;
+
+/// The moves that have started and not finished.
+#[derive(Debug)]
+pub(crate) struct PendingMoves {
+    store: Arc<dyn Store>,
+    targets: Mutex<Targets>,
+    /// The value that the store has. The lock keeps the writes in order.
+    saved: tokio::sync::Mutex<Targets>,
+}
+
+impl PendingMoves {
+    /// Reads the record. A damaged one is ignored, which leaves the rest of each move orphaned.
+    pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
+        let row = store.get(KEY).await?;
+        let targets = row.and_then(|row| record::decode(&KEY, VERSION, &row).ok());
+        let targets: Targets = targets.unwrap_or_default();
+        Ok(Self {
+            store,
+            saved: targets.clone().into(),
+            targets: targets.into(),
+        })
+    }
+
+    pub(crate) fn all(&self) -> Targets {
+        self.targets.lock().clone()
+    }
+
+    pub(crate) fn start(&self, from: &str, to: &str) {
+        self.targets.lock().insert(from.to_owned(), to.to_owned());
+    }
+
+    pub(crate) fn finish(&self, from: &str) {
+        self.targets.lock().remove(from);
+    }
+
+    /// Returns whether messages are being moved from or to the route `id`.
+    pub(crate) fn involves(&self, id: &str) -> bool {
+        let targets = self.targets.lock();
+        targets.iter().any(|(from, to)| from == id || to == id)
+    }
+
+    /// Returns the ID of the route to which the messages of `from` are being moved.
+    pub(crate) fn target(&self, from: &str) -> Option<String> {
+        self.targets.lock().get(from).cloned()
+    }
+
+    /// Writes the record if it has changed.
+    ///
+    /// # Errors
+    /// Fails if the store rejects the write. The next call tries again.
+    pub(crate) async fn save(&self) -> Result<(), StoreError> {
+        let mut saved = self.saved.lock().await;
+        let targets = self.all();
+        if *saved != targets {
+            let row = record::encode(&KEY, VERSION, &targets);
+            let batch = Batch::new().without_size_limit().put(KEY, row);
+            self.store.batch(batch).await?.await?;
+            *saved = targets;
+        }
+        Ok(())
+    }
+}
