@@ -24,7 +24,7 @@
 //! | [`topology`] | Builds, reloads, supervises and drains routes and components |
 //! | [`admin`] | The admin API and the dashboard |
 //! | [`process`] | Startup, signals, systemd, memory and identity |
-//! | `cluster` | Shards, and the connections between gateways. Needs the feature `cluster`. |
+//! | `cluster` | Active/standby operation. Needs the feature `cluster`. |
 //! | `launch` | [`start`], which runs a gateway alone or in its cluster |
 //! | [`registry`] | The list of protocols |
 //! | [`cli`] | The command line |

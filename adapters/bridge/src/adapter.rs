@@ -88,9 +88,6 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// Whether a single component serves all configured brokers or listeners of this adapter.
     /// Otherwise each of them gets its own component.
     const SHARED: bool = false;
-    /// Whether this listener spreads its clients over the shards of a cluster. It is then built for
-    /// each shard, and as a front end on each gateway.
-    const SHARDED: bool = false;
     /// A key in `route.from` or `route.to` that selects this adapter, in place of the `broker` or
     /// `listener` key. Only for a [shared](Self::SHARED) adapter.
     const END_KEY: Option<&'static str> = None;

@@ -12,8 +12,6 @@
 mod ack;
 mod counters;
 mod dedup;
-#[cfg(feature = "cluster")]
-mod forward;
 mod rate;
 mod request;
 pub mod route;
@@ -44,8 +42,6 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
-#[cfg(feature = "cluster")]
-pub use self::forward::{DiscardedMessages, ForwardHandle, ForwardHeader, ForwardedItem};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
@@ -203,10 +199,6 @@ impl Shared {
         }
         let core = &self.core;
         let has_work = |(_, can_accept): &mut (Waker, bool)| {
-            #[cfg(feature = "cluster")]
-            if core.has_forwarded() {
-                return true;
-            }
             core.is_closed() || (*can_accept && core.has_deliveries(now))
         };
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
@@ -445,14 +437,9 @@ impl Engine {
     /// Like [`discard`](Self::discard), for `messages` messages with `payload_bytes` in total.
     pub fn discard_many(&self, messages: u64, payload_bytes: u64, outcome: &Outcome) {
         let now = Instant::now();
-        let mut shared = self.lock();
-        shared.core.discard(messages, payload_bytes, outcome, now);
-        #[cfg(feature = "cluster")]
-        if shared.core.has_forwarded() {
-            drop(shared);
-            // Wakes the `ForwardHandle`, which sends the count.
-            self.update(|_, _| ());
-        }
+        self.lock()
+            .core
+            .discard(messages, payload_bytes, outcome, now);
     }
 
     /// Returns the route's counters.
@@ -626,8 +613,9 @@ impl RouteEnds {
     /// Makes this the route's configuration. The previous sink receives no more messages.
     pub fn activate(&self) {
         let (engine, settings) = (self.engine(), &self.0.settings);
-        let requests = settings.requests.filter(|_| !settings.forwards);
-        let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
+        let requests = settings
+            .requests
+            .map(|limits| (request::service(engine, settings, limits), limits));
         let states = self.0.states.lock();
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;

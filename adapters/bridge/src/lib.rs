@@ -19,7 +19,7 @@
 //! | [`config`] | Configuration values, secrets and diagnostics |
 //! | [`store`] | The interface to the gateway's storage |
 //! | [`metrics`](mod@metrics) | Metric names |
-//! | `cluster` | Shards and their replicated log, with the feature of that name |
+//! | `cluster` | A cluster's replicated log, with the feature of that name |
 //!
 //! # Example
 //!

@@ -10,7 +10,7 @@ use weida_bridge::adapter::status::BrokerStatus;
 use weida_bridge::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
     DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Incident, Instance, InstanceCaps,
-    ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics};
 use weida_bridge::metrics::Counter;
@@ -94,8 +94,7 @@ impl Adapter for KafkaAdapter {
             dead_letter_overflow: DeadLetterOverflow::Block,
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
-            parallel: Support::Yes,
-            is_partitioned: true,
+            readers_compete: true,
             ordering_unit: "record key",
             ..SourceCaps::new(&KAFKA)
         }
@@ -117,7 +116,6 @@ impl Adapter for KafkaAdapter {
             ),
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
-            parallel: Support::Yes,
             ..SinkCaps::new(&KAFKA)
         }
     }

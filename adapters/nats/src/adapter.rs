@@ -96,12 +96,9 @@ impl Adapter for NatsAdapter {
             caps.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
             caps.is_queue = true;
+            caps.readers_compete = source.consumer.is_some();
             caps.native_dead_letters = NativeDeadLetters::Yes;
             caps.dead_letter_overflow = DeadLetterOverflow::Block;
-            caps.parallel = match source.consumer {
-                Some(_) => Support::Yes,
-                None => Support::No("only a named `consumer` can have several readers"),
-            };
         } else {
             (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
             // The server disconnects a subscriber that stops reading, so bursts need a larger
@@ -109,10 +106,7 @@ impl Adapter for NatsAdapter {
             (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
             let in_group = "across the members of a queue group";
             caps.out_of_order_reason = source.queue.is_some().then_some(in_group);
-            caps.parallel = match source.queue {
-                Some(_) => Support::Yes,
-                None => Support::No("without `queue`, each shard would receive every message"),
-            };
+            caps.readers_compete = source.queue.is_some();
             caps.losses.push(core_loss());
         }
         if caps.filters.is_empty() {
@@ -153,13 +147,6 @@ impl Adapter for NatsAdapter {
                 && !matches!(target, Target::Request(_) | Target::Get { .. }),
             node: GraphNode::Broker(broker.name.to_string()),
             initial_status: Some(NOT_CONNECTED),
-            parallel: match target {
-                Target::Put { .. } => Support::No("the values of a bucket need a single writer"),
-                Target::Subject
-                | Target::Request(_)
-                | Target::Stream { .. }
-                | Target::Get { .. } => Support::Yes,
-            },
             ..SinkCaps::new(&NATS)
         };
         if matches!(target, Target::Subject | Target::Request(_)) {

@@ -13,9 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use weida_bridge::BoxFuture;
 use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::cluster::{
-    ANY_SEQUENCE, LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog,
-};
+use weida_bridge::cluster::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use weida_bridge::metrics::MetricsScope;
 use weida_net::Disconnect;
 
@@ -68,12 +66,9 @@ impl ClusterLog {
     pub(crate) fn new(broker: Broker, spec: &LogSpec) -> Self {
         let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
         let name = &spec.name;
-        // The name comes last in a stream's name, because it may contain `_` and digits.
         let (stream, leaf) = match spec.part {
-            LogPart::Members => (format!("WEIDA_MEMBERS_{name}"), "members".to_owned()),
-            LogPart::Filters => (format!("WEIDA_FILTERS_{name}"), "filters".to_owned()),
-            LogPart::Shard(0) => (format!("WEIDA_CLUSTER_{name}"), "log".to_owned()),
-            LogPart::Shard(index) => (format!("WEIDA_SHARD_{index}_{name}"), index.to_string()),
+            LogPart::Members => (format!("WEIDA_MEMBERS_{name}"), "members"),
+            LogPart::Store => (format!("WEIDA_CLUSTER_{name}"), "log"),
         };
         Self {
             stream,
@@ -281,16 +276,11 @@ impl ReplicatedLog for ClusterLog {
     fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
         Box::pin(self.run(move |api| async move {
             let mut headers = HeaderMap::new();
-            let is_anywhere = sequence == ANY_SEQUENCE;
-            if !is_anywhere {
-                headers.insert("Nats-Expected-Last-Sequence", (sequence - 1).to_string());
-            }
+            headers.insert("Nats-Expected-Last-Sequence", (sequence - 1).to_string());
             let request = Request::new().headers(headers).payload(record);
             let ack = api.client.send_request(&self.subject, request).await?;
             match parse_response(&ack.payload) {
-                Ok(ack) => {
-                    Ok((is_anywhere || ack["seq"] == sequence) && ack["stream"] == *self.stream)
-                }
+                Ok(ack) => Ok(ack["seq"] == sequence && ack["stream"] == *self.stream),
                 Err(error) if error.is(code::WRONG_REVISION) => Ok(false),
                 Err(error) if error.is(code::REVISION_IN_FLIGHT) => Ok(false),
                 Err(error) => Err(error),

@@ -1,6 +1,6 @@
 //! Detects a log that has lost acknowledged changes.
 //!
-//! Every gateway remembers the last change that it knows of in each shard's log, and announces it.
+//! Every gateway remembers the last change that it knows of in the store's log, and announces it.
 //! It follows a log only if that change is still there. Otherwise it leaves its local copy
 //! untouched, until an operator has given the log a higher generation.
 
@@ -13,7 +13,7 @@ use weida_bridge::cluster::ReplicatedLog;
 use crate::record::{Kind, Record};
 use crate::{ClusterError, Profile, unavailable};
 
-/// A change in a shard's log. Later ones compare as greater.
+/// A change in the store's log. Later ones compare as greater.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// See [`Profile::generation`].
@@ -26,7 +26,7 @@ pub struct Checkpoint {
     pub(crate) origin: u64,
 }
 
-/// The changes of one shard that a gateway must remember across a restart.
+/// The changes that a gateway must remember across a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoints {
     /// The last change that any gateway has announced.
@@ -75,7 +75,7 @@ pub(crate) fn missing(sequence: u64) -> ClusterError {
     unavailable(format!("record {sequence} is missing"))
 }
 
-/// Returns the last claim, heartbeat or release in a shard's log, with the profile of its writer.
+/// Returns the last claim, heartbeat or release in the store's log, with the profile of its writer.
 pub(crate) async fn last_profile(
     log: &dyn ReplicatedLog,
     bounds: &Range<u64>,

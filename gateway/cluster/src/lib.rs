@@ -1,11 +1,11 @@
 //! Runs several weida gateways as a cluster, on logs that a broker replicates.
 //!
-//! # One shard
+//! # The store's log
 //!
-//! A shard is a store with its own [`ReplicatedLog`]. Its owner appends the store's changes to
-//! the log. A standby applies the log to a local copy, and takes over when
-//! the owner releases the log, falls silent, or is known to have ended: it
-//! [has been restarted](Profile::lock_id), or its [port is closed](Links::is_closed).
+//! The active gateway owns a [`ReplicatedLog`], and appends the store's changes to it. Each standby
+//! applies the log to a local copy, and tries to take over when the owner releases the log, falls
+//! silent, or is known to have ended: it [has been restarted](Profile::lock_id), or its
+//! [port is closed](PortProbe::is_closed).
 //!
 //! ```text
 //!            the log is empty, released, or silent for the lease;
@@ -22,16 +22,14 @@
 //!
 //! `docs/decisions/0061-active-standby.md` explains the design.
 //!
-//! # Many shards
+//! # The members log
 //!
-//! Each gateway runs a [`Coordinator`], which announces the shards that it owns and follows in the
-//! members log. From these announcements, all gateways compute the same placement: an equal share
-//! of the shards for each, and one follower per shard. To move a shard, its next owner follows it
-//! until it has caught up, and the current owner then releases it.
+//! Each gateway runs a [`Coordinator`], which announces its address, its role and its
+//! [`Checkpoints`] in a second log. If that log is unavailable or lost, the active gateway keeps
+//! serving, and a standby that has joined still takes over after the lease.
 //!
-//! The members log only decides who follows a shard and when it is handed over. If that log is
-//! unavailable or lost, owners keep serving, and followers still take over. If a shard's log has
-//! lost changes, which [`Checkpoints`] show, the shard has no owner until a [`Restore`].
+//! If the checkpoints show that the store's log has lost changes, no gateway is active until a
+//! [`Restore`].
 
 mod announcement;
 mod checkpoint;
@@ -39,7 +37,6 @@ mod compaction;
 mod coordinator;
 mod offline;
 mod owner;
-mod placement;
 mod record;
 mod roster;
 #[cfg(test)]
@@ -59,24 +56,21 @@ use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::{Store, StoreError};
 
 pub use self::checkpoint::{Checkpoint, Checkpoints};
-pub use self::coordinator::{Coordinator, OwnedShard, ShardStorage};
+pub use self::coordinator::{Coordinator, LocalCopy, Ownership};
 pub use self::offline::{Restore, erase, read_log, retry, wait_for_silence};
-pub use self::roster::Links;
-pub use self::view::ClusterStatus;
-
-/// The key in [`Profile::settings`] of the number of shards.
-const SHARDS_SETTING: &str = "`cluster.shards`";
+pub use self::roster::PortProbe;
+pub use self::view::{ClusterStatus, LostLog};
 
 /// The pause before a failed operation is repeated, and between two reads of an idle log.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns the time between two heartbeats of a shard's owner, and between two announcements of a
+/// Returns the time between two heartbeats of the log's owner, and between two announcements of a
 /// gateway. The takeover after a kill waits for one of each to be missed.
 fn heartbeat_interval(lease: Duration) -> Duration {
     Duration::from_secs(1).clamp(lease / 20, lease / 10)
 }
 
-/// One gateway's part in one shard.
+/// One gateway's part in the store's log.
 #[derive(Debug)]
 struct Member {
     log: Arc<dyn ReplicatedLog>,
@@ -99,8 +93,6 @@ struct Status {
     lag: u64,
     /// Why the log cannot be read or written at the moment.
     problem: Option<String>,
-    /// Whether the local copy is complete, and at most a tenth of the lease behind the log.
-    is_caught_up: bool,
     /// The position of this gateway's claim, unless another record is known to be there.
     claim: Option<u64>,
     /// The last change in the local copy.
@@ -120,17 +112,17 @@ pub struct Profile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// Identifies an exclusive lock that the gateway holds while it runs. If a later gateway
-    /// announces the same lock, this one has stopped, and its shards need not wait for the lease.
+    /// announces the same lock, this one has stopped, and a standby need not wait for the lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_id: Option<u64>,
     /// The gateway's ID in the members log. A [`Coordinator`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member_id: Option<u64>,
-    /// When an operator last replaced the shard's log or accepted its loss, in seconds since the
+    /// When an operator last replaced the store's log or accepted its loss, in seconds since the
     /// Unix epoch. Each owner inherits it from the previous one.
     #[serde(default)]
     pub generation: u64,
-    /// A random number that tells the shard's log from one that has replaced it. The first owner
+    /// A random number that tells the store's log from one that has replaced it. The first owner
     /// chooses it, and the others inherit it.
     #[serde(default)]
     pub origin: u64,
@@ -185,24 +177,9 @@ pub enum ClusterError {
         /// The name of the other gateway.
         owner: String,
     },
-    /// The cluster's data is divided into another number of shards.
-    #[error(
-        "`cluster.shards` is {ours} here, but {theirs} in the cluster, whose sessions would be on \
-         the wrong shards; set it to {theirs}, or choose another `cluster.name` to start empty; \
-         only a cluster with one shard can be divided, as docs/cluster.md explains"
-    )]
-    ShardCount {
-        /// The number on this gateway.
-        ours: usize,
-        /// The number that the cluster has recorded.
-        theirs: usize,
-    },
     /// A gateway runs, although the operation needs all of them to be stopped.
     #[error("the gateway {0} is active; stop all gateways of the cluster first")]
     Active(String),
-    /// One shard has failed.
-    #[error("shard {0}")]
-    Shard(usize, #[source] Box<Self>),
     /// A record cannot be decoded.
     #[error("record {0} of the cluster log is from a later release; upgrade this gateway")]
     Unreadable(u64),
@@ -218,11 +195,10 @@ impl ClusterError {
     /// Returns whether the gateway should join again as a standby. Otherwise it needs an operator.
     #[must_use]
     pub fn should_rejoin(&self) -> bool {
-        match self {
-            Self::Overtaken | Self::LeaseExpired(_) | Self::Replaced => true,
-            Self::Shard(_, error) => error.should_rejoin(),
-            _ => false,
-        }
+        matches!(
+            self,
+            Self::Overtaken | Self::LeaseExpired(_) | Self::Replaced
+        )
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads and replaces the log of a shard without owning it, for backups, imports and recoveries.
+//! Reads and replaces the store's log without owning it, for backups, imports and recoveries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::store::{Batch, Write};
+use weida_bridge::store::Batch;
 use weida_bridge::{MemoryStore, Store};
 
 use crate::checkpoint::last_profile;
@@ -14,7 +14,7 @@ use crate::compaction::Pass;
 use crate::owner::{Owner, Tail, until};
 use crate::record::Kind;
 use crate::standby::Standby;
-use crate::{Checkpoints, ClusterError, Member, PAUSE, Profile, SHARDS_SETTING, unavailable};
+use crate::{Checkpoints, ClusterError, Member, PAUSE, Profile, unavailable};
 
 /// Repeats `operation` while a log is unavailable, for at most `limit`.
 ///
@@ -57,8 +57,8 @@ pub async fn read_log(
 ) -> Result<(), ClusterError> {
     let (member, mut standby) = (member(log, copy, lease), Standby::new());
     member.clear_copy().await?;
-    while standby.compared_end != Some(1) && !member.status.lock().is_caught_up {
-        let step = async || match standby.compared_end {
+    while !standby.has_caught_up() {
+        let step = async || match standby.first_end {
             None => standby.compare(&member).await,
             Some(_) => match standby.read(&member, None).await? {
                 true => Ok(()),
@@ -92,38 +92,36 @@ pub async fn wait_for_silence(
     }
 }
 
-/// Deletes all records of a log. A shard's log then counts as lost until a [`Restore`].
+/// Deletes all records of a log. The store's log then counts as lost until a [`Restore`].
 ///
 /// # Errors
 /// Fails if the log stays unavailable for the `lease`.
 pub async fn erase(log: &dyn ReplicatedLog, lease: Duration) -> Result<(), ClusterError> {
     let erase = async || {
-        // A log that has never had a record would count as a new shard.
+        // A log that has never had a record would count as that of a new cluster.
         log.append(1, Bytes::new()).await?;
         Ok(log.purge(log.bounds().await?.end).await?)
     };
     retry(lease, erase).await
 }
 
-/// Makes the log of a lost shard usable again.
+/// Makes a lost log usable again.
 #[derive(Debug)]
 pub struct Restore {
-    /// The shard's log.
+    /// The store's log.
     pub log: Arc<dyn ReplicatedLog>,
     /// The rows that replace those of the log. It is dropped before any gateway follows the log.
     pub source: Arc<dyn Store>,
-    /// The last known change of the shard, and the last one in `source`.
+    /// The last known change of the store, and the last one in `source`.
     pub checkpoints: Checkpoints,
-    /// The number of shards.
-    pub shards: usize,
     /// The time after which an unavailable log is an error.
     pub lease: Duration,
 }
 
 impl Restore {
-    /// Replaces the log's contents with the rows of `source` whose key is selected, followed by
-    /// `extra`. If `source` lacks changes and the log has more of them, this keeps the log's
-    /// contents instead. Returns whether they were replaced.
+    /// Replaces the log's contents with the rows of `source`, followed by `extra`. If `source` lacks
+    /// changes and the log has more of them, this keeps the log's contents instead. Returns whether
+    /// they were replaced. `progress` receives the number of rows so far.
     ///
     /// # Errors
     /// Fails if the log is not lost or stays unavailable, or if something else writes to it.
@@ -132,8 +130,8 @@ impl Restore {
     /// If the future is dropped, the log remains lost, and this can be repeated.
     pub async fn run(
         self,
-        mut is_selected: impl FnMut(&[u8]) -> bool,
         extra: Batch,
+        mut progress: impl FnMut(u64),
     ) -> Result<bool, ClusterError> {
         let (log, lease, checkpoints) = (self.log, self.lease, self.checkpoints);
         let inspect = async || {
@@ -154,7 +152,6 @@ impl Restore {
         let base = base.filter(|base| is_longer && bounds.start <= *base);
         let mut member = member(Arc::clone(&log), Arc::new(MemoryStore::new(0, 0)), lease);
         member.profile.generation = checkpoints.next_generation();
-        member.profile.settings = [(SHARDS_SETTING.into(), self.shards.to_string())].into();
         let mut tail = Tail::default();
         (tail.next, tail.base) = (bounds.end, base.unwrap_or(bounds.end));
         let mut writer = Owner::new(member, rand::random(), tail);
@@ -164,13 +161,13 @@ impl Restore {
             if base.is_none() {
                 log.purge(tail.base).await?;
                 let mut pass = Pass::new(tail.base, 0);
-                while let mut rows = pass.next(&*source).await?.into_writes()
+                let mut written = 0;
+                while let rows = pass.next(&*source).await?.into_writes()
                     && !rows.is_empty()
                 {
-                    rows.retain(|(Write::Put(key, _) | Write::Delete(key))| is_selected(key));
                     writer.append_rows(&rows).await?;
-                    // Only an append renews the lease, and many pages may have no selected row.
-                    writer.renew_lease(Instant::now());
+                    written += rows.len() as u64;
+                    progress(written);
                 }
                 writer.append_rows(extra.writes()).await?;
             }

@@ -90,7 +90,7 @@ impl Owner {
     }
 
     /// Extends the lease, unless it has ended, because the store may have reported that.
-    pub(crate) fn renew_lease(&self, from: Instant) {
+    fn renew_lease(&self, from: Instant) {
         let mut deadline = self.deadline.lock();
         if *deadline > Instant::now() {
             *deadline = from + self.member.lease * 3 / 4;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::adapter::members::GatewayPhase;
 
-use crate::announcement::{Announcement, ShardReport};
+use crate::announcement::{Announcement, LogReport};
 use crate::{Checkpoint, ClusterError, heartbeat_interval};
 
 /// How long a gateway that joins waits for the answers of the gateways in the log's history.
@@ -27,11 +27,8 @@ const MAX_DELAYS: u32 = 3;
 /// The number of restarted gateways that are remembered.
 const MAX_ENDED: usize = 256;
 
-/// The state of this gateway's connections to the others.
-pub trait Links: Send + Sync + Debug {
-    /// Returns whether the gateway at `address` responds.
-    fn is_connected(&self, address: &str) -> bool;
-
+/// A test for gateways whose process has ended.
+pub trait PortProbe: Send + Sync + Debug {
     /// Returns whether the gateway at `address` has responded before, and its machine now reports
     /// that the port is closed. A call may start a probe, whose result a later call returns.
     fn is_closed(&self, address: &str) -> bool;
@@ -46,7 +43,7 @@ pub trait Links: Send + Sync + Debug {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
     Responsive,
-    /// Its shards get other followers, but nothing is rebalanced yet.
+    /// If it is the active gateway, the standbys read the store's log more often.
     Overdue,
     Silent,
 }
@@ -73,8 +70,6 @@ pub(crate) struct Roster {
     pub(crate) is_urgent: bool,
     /// Whether the log contains an announcement of this gateway.
     pub(crate) has_announced: bool,
-    /// Whether a log has shown that the cluster has this gateway's number of shards.
-    pub(crate) has_confirmed_settings: bool,
     /// Why the members log cannot be used at the moment.
     pub(crate) problem: Option<String>,
     peers: BTreeMap<u64, Peer>,
@@ -85,8 +80,6 @@ pub(crate) struct Roster {
     committed_at: Option<Instant>,
     /// The number of announcements in a row that were committed late.
     delays: u32,
-    /// When a peer last joined or became responsive again.
-    grown_at: Option<Instant>,
 }
 
 impl Roster {
@@ -114,44 +107,44 @@ impl Roster {
         }
     }
 
-    /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
-    pub(crate) fn set_own(&mut self, phase: GatewayPhase, shards: Vec<ShardReport>) {
-        let key = |shard: &ShardReport| {
-            let has_problem = shard.problem.is_some();
-            (shard.index, shard.role, has_problem, shard.is_lost)
-        };
-        self.is_urgent |=
-            phase != self.own.phase || !shards.iter().map(key).eq(self.own.shards.iter().map(key));
-        (self.own.phase, self.own.shards) = (phase, shards);
+    pub(crate) fn set_phase(&mut self, phase: GatewayPhase) {
+        self.is_urgent |= phase != self.own.phase;
+        self.own.phase = phase;
     }
 
-    /// Updates the connections to the peers, and this gateway's notes.
-    pub(crate) fn set_links(&mut self, links: &dyn Links, notes: serde_json::Value, now: Instant) {
+    /// Replaces this gateway's progress. The position and the lag alone can wait for the interval.
+    pub(crate) fn set_report(&mut self, report: LogReport) {
+        let summary = |log: &LogReport| (log.epoch, log.problem.is_some(), log.is_lost);
+        self.is_urgent |= summary(&report) != summary(&self.own.log);
+        self.own.log = report;
+    }
+
+    pub(crate) fn set_notes(&mut self, notes: serde_json::Value) {
+        self.is_urgent |= notes != self.own.notes;
+        self.own.notes = notes;
+    }
+
+    /// Tests the ports of the peers whose announcement is late.
+    pub(crate) fn probe_late_peers(&mut self, probe: &dyn PortProbe, now: Instant) {
         let late = self.interval() + self.tolerance() / 4;
-        let (own, mut reaches) = (&mut self.own, Vec::new());
-        for (id, peer) in &mut self.peers {
+        for peer in self.peers.values_mut() {
             let profile = &peer.announcement.profile;
             // A connection to this gateway's own address would succeed, but end here.
             if let Some(address) = &profile.address
-                && profile.address != own.profile.address
+                && profile.address != self.own.profile.address
                 && peer.is_member
                 && peer.health != Health::Silent
             {
                 let is_late = peer.seen_at + late <= now && self.problem.is_none();
-                peer.is_closed = is_late && links.is_closed(address);
-                reaches.extend(links.is_connected(address).then_some(*id));
+                peer.is_closed = is_late && probe.is_closed(address);
             }
         }
-        let reaches = (own.checkpoints.len() > 1).then_some(reaches);
-        self.is_urgent |= own.reaches != reaches || own.notes != notes;
-        (own.reaches, own.notes) = (reaches, notes);
     }
 
-    /// Records that a shard's log has had this change.
-    pub(crate) fn advance(&mut self, index: usize, checkpoint: Checkpoint) {
-        if let Some(shard) = self.own.checkpoints.get_mut(index) {
-            shard.known = shard.known.max(checkpoint);
-        }
+    /// Records that the store's log has had this change.
+    pub(crate) fn advance(&mut self, checkpoint: Checkpoint) {
+        let known = &mut self.own.checkpoints.known;
+        *known = checkpoint.max(*known);
     }
 
     /// Records an announcement from the log.
@@ -161,10 +154,9 @@ impl Roster {
             return;
         }
         let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
-        let (is_historic, checkpoints) = (!self.has_announced, announcement.checkpoints.iter());
-        self.has_confirmed_settings |= is_compatible;
-        for (index, shard) in checkpoints.enumerate().filter(|_| is_compatible) {
-            self.advance(index, shard.known);
+        let is_historic = !self.has_announced;
+        if is_compatible {
+            self.advance(announcement.checkpoints.known);
         }
         if let Some(lock_id) = announcement.profile.lock_id {
             if self.own.profile.lock_id == Some(lock_id) {
@@ -187,13 +179,8 @@ impl Roster {
             return;
         }
         let is_member = is_compatible && !is_historic;
-        if is_member {
-            if known.is_none_or(|peer| peer.health == Health::Silent) {
-                info!(code = "CLU011", gateway, "gateway joined the cluster");
-            }
-            if known.is_none_or(|peer| peer.health != Health::Responsive) {
-                self.grown_at = Some(now);
-            }
+        if is_member && known.is_none_or(|peer| peer.health == Health::Silent) {
+            info!(code = "CLU011", gateway, "gateway joined the cluster");
         }
         // A newcomer waits for an answer.
         self.is_urgent |= previous.is_none();
@@ -217,7 +204,7 @@ impl Roster {
         }
     }
 
-    /// Returns how long the shards of the gateway with this ID must be silent before a takeover.
+    /// Returns how long an owner with this ID must be silent before a takeover.
     pub(crate) fn allowed_silence(&self, id: u64) -> Duration {
         match self.peers.get(&id) {
             // A firewall can also report a closed port, but then the heartbeats continue.
@@ -300,11 +287,6 @@ impl Roster {
             is_waiting |= peer.is_historic && peer.health == Health::Responsive;
         }
         Ok(self.has_announced && !is_waiting && (is_confirmed || !is_disputed))
-    }
-
-    /// Returns whether no peer has joined or become responsive within the last tenth of the lease.
-    pub(crate) fn has_stopped_growing(&self, now: Instant) -> bool {
-        (self.grown_at).is_none_or(|at| at + self.lease / 10 <= now)
     }
 
     /// Returns the gateways whose settings match, including this one, ordered by ID.

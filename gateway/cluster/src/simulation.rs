@@ -6,7 +6,7 @@
 
 mod cluster;
 mod gateway;
-mod shard;
+mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::{LogError, ReplicatedLog};
 use weida_bridge::store::KeyRange;
-use weida_bridge::{BoxFuture, MemoryStore, Store};
+use weida_bridge::{BoxFuture, MemoryStore, Store, StoreError};
 
-use crate::{Checkpoints, ClusterError, Links, Member, PAUSE, Profile, ShardStorage};
+use crate::{Checkpoints, ClusterError, LocalCopy, Member, PAUSE, PortProbe, Profile};
 
 const LEASE: Duration = Duration::from_secs(20);
 
@@ -32,8 +32,9 @@ const WINDOW: u64 = 20;
 
 const MAX_GATEWAYS: usize = 4;
 
-/// The index of the members log, which follows those of the shards.
-const MEMBERS: usize = 8;
+/// The indexes of the two logs.
+const STORE: usize = 0;
+const MEMBERS: usize = 1;
 
 /// The state of the connection to another gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +50,8 @@ struct World {
     rng: StdRng,
     /// The probability of each fault of a log.
     fault_rate: f64,
-    logs: [LogState; MEMBERS + 1],
-    shards: [ShardHistory; MEMBERS],
+    logs: [LogState; 2],
+    history: History,
     cut_until: [Instant; MAX_GATEWAYS],
     paused_until: [Instant; MAX_GATEWAYS],
     /// What a gateway (the first index) sees of another one, and until when.
@@ -58,7 +59,7 @@ struct World {
     /// The gateways whose process runs.
     running: BTreeSet<usize>,
     /// The checkpoints that each gateway has saved.
-    disks: [Vec<Checkpoints>; MAX_GATEWAYS],
+    disks: [Checkpoints; MAX_GATEWAYS],
 }
 
 #[derive(Debug)]
@@ -71,7 +72,7 @@ struct LogState {
 }
 
 #[derive(Debug, Default)]
-struct ShardHistory {
+struct History {
     /// The highest number that was acknowledged, and the epoch of the owner that wrote it.
     acknowledged: (u64, u64),
     /// The gateways that consider themselves the owner.
@@ -105,7 +106,7 @@ impl World {
                 delayed: Vec::new(),
                 down_until: now,
             }),
-            shards: Default::default(),
+            history: History::default(),
             cut_until: [now; MAX_GATEWAYS],
             paused_until: [now; MAX_GATEWAYS],
             links: [[(Link::Up, now); MAX_GATEWAYS]; MAX_GATEWAYS],
@@ -229,36 +230,23 @@ impl Site {
     }
 }
 
-impl Links for Site {
-    fn is_connected(&self, address: &str) -> bool {
-        self.link(address) == Link::Up
-    }
-
+impl PortProbe for Site {
     fn is_closed(&self, address: &str) -> bool {
-        self.link(address) == Link::Closed
-    }
-}
-
-impl Site {
-    fn link(&self, address: &str) -> Link {
         let other: usize = address["address ".len()..].parse().unwrap();
-        let (world, now) = (self.world.lock(), Instant::now());
-        match world.links[self.gateway][other] {
-            (link, until) if now < until => link,
-            _ if !world.running.contains(&other) => Link::Closed,
-            _ if now < world.paused_until[other] => Link::Down,
-            _ => Link::Up,
+        let world = self.world.lock();
+        let (link, until) = world.links[self.gateway][other];
+        if Instant::now() < until {
+            link == Link::Closed
+        } else {
+            !world.running.contains(&other)
         }
     }
 }
 
-impl ShardStorage for Site {
-    fn log(&self, shard: usize) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
-        Ok(self.log(shard))
-    }
-
-    fn open(&self, shard: usize) -> BoxFuture<'_, Result<Arc<dyn Store>, ClusterError>> {
-        let (history, copy) = (&mut self.world.lock().shards[shard], empty_store());
+impl LocalCopy for Site {
+    fn reset(&self) -> BoxFuture<'_, Result<Arc<dyn Store>, StoreError>> {
+        let history = &mut self.world.lock().history;
+        let copy = empty_store();
         history.copies += 1;
         history
             .latest_copies
@@ -271,11 +259,11 @@ fn empty_store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(u64::MAX, 8 << 20))
 }
 
-/// Returns a member of shard 0 that has no coordinator.
+/// Returns a member that has no coordinator.
 fn member(world: &Arc<Mutex<World>>, gateway: usize) -> Member {
     let site = Site::new(world, gateway);
     Member {
-        log: site.log(0),
+        log: site.log(STORE),
         copy: empty_store(),
         profile: site.profile("a"),
         lease: LEASE,

@@ -27,9 +27,7 @@ pub(crate) struct Standby {
     /// The number of the first record that was read.
     start: Option<u64>,
     /// The end of the log when it was first compared with the copy.
-    first_end: Option<u64>,
-    /// The end of the log when it was last compared with the copy.
-    pub(crate) compared_end: Option<u64>,
+    pub(crate) first_end: Option<u64>,
     tail: Tail,
     /// The writer of the last valid record.
     owner: Option<u64>,
@@ -107,8 +105,7 @@ impl Member {
         Ok(owner)
     }
 
-    /// Writes to the local copy. A write that hangs is reported as a problem, so that no shard is
-    /// handed to this standby.
+    /// Writes to the local copy. A write that hangs is reported as a problem.
     async fn write_copy(&self, batch: Batch) -> Result<(), StoreError> {
         let mut write = pin!(async { self.copy.batch(batch).await?.await });
         if let Ok(result) = timeout(SLOW_WRITE, &mut write).await {
@@ -140,8 +137,19 @@ impl Standby {
         standby
     }
 
-    fn has_reached_end(&self) -> bool {
-        self.compared_end.is_some_and(|end| end <= self.tail.next)
+    /// Returns whether the copy has all changes before its position.
+    fn is_complete(&self) -> bool {
+        self.start.is_some_and(|start| start <= self.tail.base)
+    }
+
+    /// Returns whether the copy has all changes that the log had at the first comparison.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        match self.first_end {
+            None => false,
+            // The log has never had a record.
+            Some(1) => true,
+            Some(end) => self.is_complete() && end <= self.tail.next,
+        }
     }
 
     /// Measures the lag, and detects a log that has become shorter.
@@ -157,11 +165,8 @@ impl Standby {
             return Err(unavailable("all records were deleted"));
         }
         let lag = end.checked_sub(self.tail.next);
-        let mut status = member.status.lock();
-        status.lag = lag.ok_or(ClusterError::Replaced)?;
-        status.is_caught_up &= self.has_reached_end();
+        member.status.lock().lag = lag.ok_or(ClusterError::Replaced)?;
         self.first_end.get_or_insert(end);
-        self.compared_end = Some(end);
         Ok(())
     }
 
@@ -189,7 +194,7 @@ impl Standby {
         while !batch.is_empty() {
             match member.write_copy(batch.clone()).await {
                 Ok(()) => break,
-                // Stopping would move this gateway's shards to disks that may be as full.
+                // A restart would not free any space, so the standby waits for the operator.
                 Err(error @ StoreError::DiskFull { .. }) if id.is_some() => {
                     let problem = format!("cannot write the local copy: {error}");
                     member.status.lock().problem = Some(problem);
@@ -215,9 +220,8 @@ impl Standby {
         let (mut status, position) = (member.status.lock(), self.tail.next - 1);
         let applied = position.saturating_sub(status.position);
         (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
-        let is_complete = self.start.is_some_and(|start| start <= self.tail.base);
-        (status.checkpoint, status.is_complete) = (self.checkpoint, Some(is_complete));
-        status.is_caught_up = is_complete && (status.is_caught_up || self.has_reached_end());
+        status.checkpoint = self.checkpoint;
+        status.is_complete = Some(self.is_complete());
         status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
     }
 

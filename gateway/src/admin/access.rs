@@ -18,7 +18,6 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt as _, stream};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use weida_bridge::access::auth::{self, Login, Security};
@@ -34,7 +33,7 @@ use crate::monitor::GatewayState;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The authenticated caller of a request, as recorded in the audit log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) role: Role,
     /// `token 2`, `certificate` followed by a prefix of its SHA-256, `uid 1000` or `anonymous`.
@@ -63,11 +62,6 @@ impl Caller {
     pub(crate) fn audit(&self, state: &GatewayState, event: &str, mut details: serde_json::Value) {
         if let Some(fields) = details.as_object_mut() {
             fields.insert("from".to_owned(), self.origin.to_string().into());
-            fields.extend(
-                state
-                    .shard()
-                    .map(|index| ("shard".to_owned(), index.into())),
-            );
         }
         state.audit().record(event, &self.to_string(), details);
     }

@@ -10,7 +10,6 @@
 //! | Authentication and roles | `access` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
-//! | Clusters with several shards | `shards` |
 //!
 //! # Limits
 //!
@@ -23,13 +22,12 @@
 pub(crate) mod access;
 mod dashboard;
 mod handlers;
-pub(crate) mod listener;
+mod listener;
 mod openapi;
 mod paging;
 mod pending_actions;
 pub(crate) mod problem;
 mod requests;
-mod shards;
 mod socket;
 mod tls;
 
@@ -58,7 +56,6 @@ use self::handlers::{
 };
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
-pub(crate) use self::shards::ShardRelay;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::monitor::GatewayState;
@@ -66,7 +63,7 @@ use crate::monitor::GatewayState;
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a streamed response.
-pub(crate) const STREAM_LIFETIME: Duration = Duration::from_hours(1);
+const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Time allowed for in-flight responses to finish after shutdown begins.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a request body, in bytes.
@@ -116,15 +113,6 @@ impl AdminServer {
         config: &config::AdminConfig,
         state: Arc<GatewayState>,
     ) -> Result<Self, AdminError> {
-        Self::start_with(config, state, None)
-    }
-
-    /// Like [`start`](Self::start), for a gateway that may be in a cluster.
-    pub(crate) fn start_with(
-        config: &config::AdminConfig,
-        state: Arc<GatewayState>,
-        relay: Option<Arc<dyn ShardRelay>>,
-    ) -> Result<Self, AdminError> {
         let address_error = |source| AdminError::Address {
             address: config.bind,
             source,
@@ -159,7 +147,7 @@ impl AdminServer {
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = AccessControl::new(config, certificates.transpose()?);
-        let router = router(&access, state, relay, config.dashboard);
+        let router = router(&access, state, config.dashboard);
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
@@ -204,7 +192,7 @@ impl Drop for AdminServer {
 }
 
 /// Returns the endpoints that require the role `view`.
-pub(crate) fn view_endpoints() -> Router<Arc<GatewayState>> {
+fn view_endpoints() -> Router<Arc<GatewayState>> {
     Router::new()
         .route("/api/v1/openapi.json", get(openapi::openapi))
         .route("/api/v1/status", get(process::status))
@@ -235,7 +223,7 @@ pub(crate) fn view_endpoints() -> Router<Arc<GatewayState>> {
 }
 
 /// Returns the endpoints that require the role `operate`.
-pub(crate) fn operate_endpoints() -> Router<Arc<GatewayState>> {
+fn operate_endpoints() -> Router<Arc<GatewayState>> {
     Router::new()
         .route("/api/v1/config:check", post(process::check))
         .route("/api/v1/bans", post(bans::add).delete(bans::remove))
@@ -266,19 +254,13 @@ pub(crate) fn operate_endpoints() -> Router<Arc<GatewayState>> {
         .route("/api/v1/sessions/{id}", delete(sessions::end))
 }
 
-fn router(
-    access: &Arc<AccessControl>,
-    state: Arc<GatewayState>,
-    relay: Option<Arc<dyn ShardRelay>>,
-    dashboard: bool,
-) -> Router {
+fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {
     let probes = Router::new()
         .route("/livez", get(probes::livez))
         .route("/readyz", get(probes::readyz))
         .route("/metrics", get(probes::metrics));
-    let select = from_fn_with_state((Arc::clone(&state), relay), shards::select);
-    let view = view_endpoints().route_layer(select.clone());
-    let operate = operate_endpoints().route_layer(select);
+    let view = view_endpoints();
+    let operate = operate_endpoints();
     let admin = Router::new()
         .route("/api/v1/reload", post(process::reload))
         .route("/api/v1/drain", post(process::drain))

@@ -1,16 +1,14 @@
 //! The OpenAPI description, generated from the handlers.
 
 use axum::Json;
-use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
+use utoipa::OpenApi;
 use utoipa::openapi::{Content, Ref, RefOr, Response};
-use utoipa::{OpenApi, PartialSchema as _};
 
 use super::handlers::{
     bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,
     queues, routes, sessions, spools, tap, topology,
 };
 use super::problem::Problem;
-use super::shards::Scope;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -88,7 +86,7 @@ const COMMON_ERRORS: [(&str, &str); 4] = [
 pub fn description() -> utoipa::openapi::OpenApi {
     let mut document = ApiDoc::openapi();
     let paths = document.paths.paths.iter_mut();
-    for (path, item) in paths.filter(|(path, _)| path.starts_with("/api/")) {
+    for (_, item) in paths.filter(|(path, _)| path.starts_with("/api/")) {
         let methods = [
             &mut item.get,
             &mut item.post,
@@ -97,17 +95,6 @@ pub fn description() -> utoipa::openapi::OpenApi {
         ];
         for operation in methods.into_iter().flatten() {
             let responses = &mut operation.responses.responses;
-            let scope = Scope::of(path);
-            if !matches!(scope, Scope::Gateway | Scope::AllGateways) {
-                let entry = responses.entry("503".to_owned());
-                entry.or_insert_with(|| Response::new("the shard is unavailable").into());
-            }
-            if let Some(parameter) = shard_parameter(scope) {
-                operation
-                    .parameters
-                    .get_or_insert_default()
-                    .push(parameter.into());
-            }
             for (status, summary) in COMMON_ERRORS {
                 let entry = responses.entry(status.to_owned());
                 entry.or_insert_with(|| Response::new(summary).into());
@@ -124,20 +111,6 @@ pub fn description() -> utoipa::openapi::OpenApi {
         }
     }
     document
-}
-
-fn shard_parameter(scope: Scope) -> Option<Parameter> {
-    let description = match scope {
-        Scope::Shard => "the shard, in a cluster with several. Default: 0",
-        Scope::ShardOrGateway => "ask the owner of this shard instead of this gateway",
-        Scope::Primary | Scope::AllGateways | Scope::Gateway => return None,
-    };
-    let parameter = ParameterBuilder::new()
-        .name("shard")
-        .parameter_in(ParameterIn::Query)
-        .description(Some(description))
-        .schema(Some(usize::schema()));
-    Some(parameter.build())
 }
 
 pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {

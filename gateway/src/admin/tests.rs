@@ -701,8 +701,6 @@ mod client_certificates;
 mod dead_letter;
 mod openapi_schema;
 mod operators;
-#[cfg(feature = "cluster")]
-mod shards;
 mod tap;
 
 /// The index page and every file it references are served without a token, with a policy that

@@ -32,9 +32,6 @@ pub(super) struct AdminArgs {
         env = "WEIDA_GATEWAY_TOKEN_FILE"
     )]
     token_file: Option<PathBuf>,
-    /// In a cluster with several shards, apply the command only to this shard.
-    #[arg(long, global = true, value_name = "NUMBER")]
-    shard: Option<usize>,
     #[command(flatten)]
     tls: TlsFiles,
 }
@@ -52,7 +49,7 @@ impl AdminArgs {
     pub(super) fn finds_gateway(&self, global: &GlobalArgs) -> bool {
         const TIMEOUT: Duration = Duration::from_secs(2);
 
-        if self.url.is_some() || self.shard.is_some() {
+        if self.url.is_some() {
             return true;
         }
         let admin = admin_location(&config_input(global.running_config_file()));
@@ -66,12 +63,9 @@ impl AdminArgs {
 }
 
 /// A client for one gateway.
-#[derive(Clone)]
 pub(super) struct AdminClient {
     endpoint: AdminEndpoint,
     pub(super) token: Option<Zeroizing<String>>,
-    /// The shard that each request selects.
-    pub(super) shard: Option<usize>,
 }
 
 impl AdminClient {
@@ -90,7 +84,6 @@ impl AdminClient {
         Ok(Self {
             endpoint,
             token: token.or(configured_token),
-            shard: args.shard,
         })
     }
 
@@ -99,7 +92,6 @@ impl AdminClient {
         Self {
             endpoint: AdminEndpoint::Socket(path),
             token: None,
-            shard: None,
         }
     }
 
@@ -113,15 +105,7 @@ impl AdminClient {
 
     fn request(&self, method: Method<'_>, path: &str) -> Result<HttpResponse, HttpError> {
         let token = self.token.as_ref().map(|token| token.as_str());
-        http::request(&self.endpoint, method, &self.with_shard(path), token)
-    }
-
-    fn with_shard(&self, path: &str) -> String {
-        let separator = if path.contains('?') { '&' } else { '?' };
-        match self.shard {
-            Some(index) => format!("{path}{separator}shard={index}"),
-            None => path.to_owned(),
-        }
+        http::request(&self.endpoint, method, path, token)
     }
 
     /// Returns the JSON response to a request.
@@ -157,7 +141,7 @@ impl AdminClient {
     ) -> Result<T, u8> {
         let token = self.token.as_ref().map(|token| token.as_str());
         let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
-        let result = http::read_lines(&self.endpoint, &self.with_shard(path), token, parse)
+        let result = http::read_lines(&self.endpoint, path, token, parse)
             .map_err(|error| self.report_unreachable(&error))?;
         result.map_err(
             |response| match serde_json::from_str::<Value>(&response.body) {
@@ -169,28 +153,15 @@ impl AdminClient {
 
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
     pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
-        let result = self.try_all_pages(path, filter)?;
-        result.map_err(|problem| report_problem(&problem))
-    }
-
-    /// Like [`all_pages`](Self::all_pages), but returns a problem document instead of printing it.
-    pub(super) fn try_all_pages(
-        &self,
-        path: &str,
-        filter: &str,
-    ) -> Result<Result<Vec<Value>, Value>, u8> {
         let (mut items, mut cursor) = (Vec::new(), String::new());
         loop {
             let path = format!("{path}?limit=1000{filter}{cursor}");
-            let page = match self.try_json(Method::Get, &path)? {
-                Ok(page) => page,
-                Err(problem) => return Ok(Err(problem)),
-            };
+            let page = self.json(Method::Get, &path)?;
             items.extend_from_slice(as_array(&page["items"]));
             match page["cursor"].as_str() {
                 Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
-                None if items.is_empty() => return self.reject_standby().map(|()| Ok(items)),
-                None => return Ok(Ok(items)),
+                None if items.is_empty() => return self.reject_standby().map(|()| items),
+                None => return Ok(items),
             }
         }
     }
@@ -210,8 +181,7 @@ impl AdminClient {
     fn reject_standby(&self) -> Result<(), u8> {
         let status = self.status();
         let cluster = &status["cluster"];
-        // With several shards, any gateway passes a request to the shard's owner.
-        if cluster["role"] != "standby" || as_array(&cluster["shards"]).len() > 1 {
+        if cluster["role"] != "standby" {
             return Ok(());
         }
         let advice = match sanitize(&cluster["active"]) {

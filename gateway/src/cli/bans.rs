@@ -47,7 +47,6 @@ enum Command {
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     let client = AdminClient::new(global, &arguments.admin)?;
-    client.reject_shard("bans")?;
     Ok(terminal::out(match &arguments.command {
         None => match client.all_pages(PATH, "")? {
             bans if arguments.json => json!({ "schema": 1, "bans": bans }).to_string(),

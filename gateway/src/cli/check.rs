@@ -92,13 +92,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
             terminal::report(&report);
             match (code, &config) {
                 (OK, Some(config)) => {
-                    let describe = |route| {
-                        let line = guarantee::describe(route);
-                        #[cfg(feature = "cluster")]
-                        let line = line + &guarantee::placement(config, route);
-                        line
-                    };
-                    let mut lines: Vec<_> = config.routes.iter().map(describe).collect();
+                    let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
                     lines.push(format!(
                         "{}: valid; {}",
                         input.file.display(),

@@ -9,9 +9,8 @@ use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
 use super::store::{self, fail, progress};
-use super::{GlobalArgs, OK, terminal};
+use super::{GlobalArgs, terminal};
 use crate::cluster::Cluster;
-use crate::config::{StoreSettings, shard_folders};
 use crate::storage::log::FolderError;
 
 #[derive(Debug, Args)]
@@ -22,7 +21,7 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the gateways and shards of the cluster, as a running gateway sees them.
+    /// Show the gateways of the cluster, as a running gateway sees them.
     Status {
         #[command(flatten)]
         admin: AdminArgs,
@@ -38,10 +37,10 @@ enum Command {
         #[arg(long)]
         replace: bool,
     },
-    /// Restore the shards whose stream has lost records from this gateway's copies. This gateway
-    /// must be running, and all others should be.
+    /// Restore a stream that has lost records from this gateway's copy. This gateway must be
+    /// running, and all others should be.
     Recover {
-        /// Also continue the shards of which no gateway has a complete copy, with what remains.
+        /// If no gateway has a complete copy, continue with what remains.
         #[arg(long)]
         accept_loss: bool,
     },
@@ -70,7 +69,7 @@ fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, u8> {
     }
 }
 
-/// Loads the configuration for a command that opens the local copies. It needs the secrets of the
+/// Loads the configuration for a command that opens the local copy. It needs the secrets of the
 /// cluster's broker, and of no other.
 fn load_cluster(global: &GlobalArgs) -> Result<Cluster, u8> {
     let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
@@ -82,34 +81,29 @@ fn load_cluster(global: &GlobalArgs) -> Result<Cluster, u8> {
 }
 
 fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<u8, u8> {
-    let (cluster, mut result) = (load_cluster(global)?, Ok(OK));
+    let cluster = load_cluster(global)?;
     let status = status(global, &AdminArgs::default()).inspect_err(|_| {
         terminal::note("start all gateways first, so that they can compare their copies");
     })?;
-    for index in 0..cluster.shards {
-        let shard = &status["shards"][index];
-        let is_latest = shard["is_lost"] == true && shard["later_copy"].is_null();
-        let recover = Box::pin(cluster.recover(index, accepts_loss && is_latest));
-        let outcome = block_on(runtime(&cluster.config)?, recover);
-        let advice = match shard["later_copy"] {
-            Value::String(_) => format!("run this on {}", sanitize(&shard["later_copy"])),
-            _ if is_latest => {
-                "no other running gateway has a more recent copy, so add `--accept-loss`".into()
-            }
-            _ => "the gateways have not compared their copies yet, so try again".into(),
-        };
-        match outcome.map_err(|error| terminal::fail_with(error.reason))? {
-            Ok(outcome) => _ = terminal::out(format!("shard {index} {outcome}")),
-            Err(reason) => {
-                let problem = format!("shard {index} is lost, and {reason}; {advice}");
-                result = Err(terminal::fail_with(problem));
-            }
+    let is_latest = status["is_lost"] == true && status["later_copy"].is_null();
+    let recover = Box::pin(cluster.recover(accepts_loss && is_latest));
+    let outcome = block_on(runtime(&cluster.config)?, recover);
+    let advice = match status["later_copy"] {
+        Value::String(_) => format!("run this on {}", sanitize(&status["later_copy"])),
+        _ if is_latest => {
+            "no other running gateway has a more recent copy, so add `--accept-loss`".into()
         }
+        _ => "the gateways have not compared their copies yet, so try again".into(),
+    };
+    match outcome.map_err(|error| terminal::fail_with(error.reason))? {
+        Ok(outcome) => Ok(terminal::out(format!("the store {outcome}"))),
+        Err(reason) => Err(terminal::fail_with(format!(
+            "the stream has lost records, and {reason}; {advice}"
+        ))),
     }
-    result
 }
 
-/// Runs the `store` command on the cluster's store, or on this gateway's copies of it.
+/// Runs the `store` command on the cluster's store, or on this gateway's copy of it.
 pub(super) fn run_store(
     global: &GlobalArgs,
     cluster: &Cluster,
@@ -121,30 +115,19 @@ pub(super) fn run_store(
             "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
              backup, run `weida-gateway cluster import FOLDER --replace`",
         )),
-        store::Command::Backup { folder } => back_up_shards(&load_cluster(global)?, folder),
-        _ if config.has_several_shards() => {
-            let copies = shard_folders(&config.store.path);
-            if copies.is_empty() {
-                return Err(terminal::fail_with("this gateway has no copy of a shard"));
-            }
-            copies.into_iter().try_fold(OK, |code, path| {
-                let store = config.store.clone();
-                let settings = StoreSettings { path, ..store };
-                Ok(code.max(store::run_on(config, &settings, command)?))
-            })
-        }
+        store::Command::Backup { folder } => back_up(&load_cluster(global)?, folder),
         _ => store::run_on(config, &config.store, command),
     }
 }
 
-/// Reads all shards from the cluster's logs, because a gateway's copies may be incomplete.
-fn back_up_shards(cluster: &Cluster, folder: &Path) -> Result<u8, u8> {
+/// Reads the store from the cluster's log, because a gateway's copy may be incomplete.
+fn back_up(cluster: &Cluster, folder: &Path) -> Result<u8, u8> {
     let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
     let files = folder.read_dir().into_iter().flatten();
     if files.count() > 0 {
         return Err(failed(&FolderError::NotEmpty(folder.to_owned())));
     }
-    let backup = Box::pin(cluster.back_up(folder, progress("copied")));
+    let backup = Box::pin(cluster.back_up(folder));
     let rows =
         block_on(runtime(&cluster.config)?, backup).map_err(|error| failed(&error.reason))?;
     let folder = folder.display();
@@ -152,9 +135,8 @@ fn back_up_shards(cluster: &Cluster, folder: &Path) -> Result<u8, u8> {
 }
 
 fn describe(cluster: &Value) -> String {
-    let is_sharded = as_array(&cluster["shards"]).len() > 1;
     let keys = ["name", "gateway", "role", "active", "problem"].into_iter();
-    let keys = keys.filter(|key| !(cluster[key].is_null() || is_sharded && *key == "active"));
+    let keys = keys.filter(|key| !cluster[key].is_null());
     let summary = Vec::from_iter(keys.map(|key| {
         let label = if key == "name" { "cluster" } else { key };
         format!("{label:<9} {}", sanitize(&cluster[key]))
@@ -162,40 +144,29 @@ fn describe(cluster: &Value) -> String {
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),
         Value::String(_) => sanitize(value),
-        Value::Array(items) if items.is_empty() => "-".to_owned(),
-        Value::Array(items) => Vec::from_iter(items.iter().map(Value::to_string)).join(","),
         other => other.to_string(),
     };
     let gateways = as_array(&cluster["gateways"]).iter();
+    let keys = [
+        "name", "address", "state", "role", "position", "lag", "problem",
+    ];
     let gateways = terminal::table(
-        ["GATEWAY", "ADDRESS", "STATE", "SHARDS", "PROBLEM"],
-        gateways.map(|gateway| {
-            ["name", "address", "state", "shards", "problem"].map(|key| cell(&gateway[key]))
-        }),
+        [
+            "GATEWAY", "ADDRESS", "STATE", "ROLE", "POSITION", "LAG", "PROBLEM",
+        ],
+        gateways.map(|gateway| keys.map(|key| cell(&gateway[key]))),
     );
-    let keys = ["index", "owner", "standby", "position", "lag", "problem"];
-    let shards = as_array(&cluster["shards"]).iter();
-    let shards = terminal::table(
-        ["SHARD", "OWNER", "STANDBY", "POSITION", "LAG", "PROBLEM"],
-        shards.map(|shard| keys.map(|key| cell(&shard[key]))),
-    );
-    [summary.join("\n"), gateways, shards].join("\n\n")
+    [summary.join("\n"), gateways].join("\n\n")
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u8, u8> {
     let cluster = load_cluster(global)?;
     let folder = backup.unwrap_or(&cluster.settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.
-    let mut folders = shard_folders(folder);
-    if folders.is_empty() {
-        folders.push(folder.to_owned());
-    }
-    for folder in &folders {
-        store::open_intact(folder, &cluster.config.store.path)?;
-    }
+    store::open_intact(folder, &cluster.config.store.path)?;
     let name = &cluster.settings.name;
     terminal::note(format!("waiting for the store of cluster {name}"));
-    let import = Box::pin(cluster.import(&folders, replace, progress("copied")));
+    let import = Box::pin(cluster.import(folder, replace, progress("copied")));
     let rows = block_on(runtime(&cluster.config)?, import);
     let rows = rows.map_err(|error| terminal::fail_with(error.reason))?;
     if backup.is_some() {

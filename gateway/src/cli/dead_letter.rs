@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{OK, shards, terminal};
+use super::{OK, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -46,7 +46,6 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
         Command::List { name, json } => list_all(client, name, *json),
         Command::Show { id } => {
             let path = format!("/api/v1/deadletters/{}", percent_encode(id));
-            let client = client.shard_with(&path)?;
             let dead_letter = client.json(Method::Get, &format!("{path}?payload=1"))?;
             Ok(terminal::out(format!("{dead_letter:#}")))
         }
@@ -62,13 +61,12 @@ fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Re
                 "/api/v1/deadletters/{}",
                 percent_encode(&full_id(name, id)?)
             );
-            let client = client.shard_with(&path)?;
             client.json(Method::Post(""), &format!("{path}:{action}"))?
         }
         None => {
             let route = percent_encode(name);
             let path = format!("/api/v1/deadletters:{action}?route={route}");
-            client.total(Method::Post(""), &path)?
+            client.json(Method::Post(""), &path)?
         }
     };
     Ok(terminal::out(summary(&result, action)))
@@ -98,7 +96,7 @@ pub(super) fn summary(response: &Value, action: &str) -> String {
 
 fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
     let filter = format!("&route={}", percent_encode(name));
-    let dead_letters = client.list_shards("/api/v1/deadletters", &filter)?;
+    let dead_letters = client.all_pages("/api/v1/deadletters", &filter)?;
     if as_json {
         let all = json!({ "schema": 1, "deadletters": dead_letters });
         return Ok(terminal::out(all));
@@ -106,9 +104,8 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
     let lines = dead_letters.iter().map(|dead_letter| {
         let count = |key: &str| dead_letter[key].as_u64().unwrap_or_default();
         terminal::out(format!(
-            "{}{} {} after {} attempts ({}), {:?}, {} bytes",
+            "{} {} after {} attempts ({}), {:?}, {} bytes",
             sanitize(&dead_letter["id"]),
-            shards::suffix(dead_letter),
             sanitize(&dead_letter["cause"]),
             count("attempts"),
             sanitize(&dead_letter["error"]),

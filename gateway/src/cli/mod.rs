@@ -26,7 +26,6 @@ mod route_test;
 mod routes;
 mod run;
 mod sessions;
-mod shards;
 mod spool;
 mod status;
 mod store;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, route_test, shards, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, route_test, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -59,13 +59,13 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     match &arguments.command {
         Command::List { json } => list_all(&client, *json),
         Command::Show { name } => client
-            .total(Method::Get, &route_path(name, ""))
+            .json(Method::Get, &route_path(name, ""))
             .map(|route| terminal::out(format!("{route:#}"))),
         Command::Pause { name } => client
-            .total(Method::Post(""), &route_path(name, ":pause"))
+            .json(Method::Post(""), &route_path(name, ":pause"))
             .map(|route| terminal::out(line(&route))),
         Command::Resume { name } => client
-            .total(Method::Post(""), &route_path(name, ":resume"))
+            .json(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
         Command::Test(test) => route_test::run_online(&client, test),
         Command::Dead(command) => dead_letter::run(&client, command),
@@ -78,7 +78,7 @@ fn route_path(name: &str, action: &str) -> String {
 }
 
 fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
-    let routes = shards::add_routes(client.list_shards("/api/v1/routes", "")?);
+    let routes = client.all_pages("/api/v1/routes", "")?;
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }

@@ -1,6 +1,5 @@
 //! `sessions`: lists and ends the client sessions of a running gateway.
 
-use std::iter::once;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -56,7 +55,6 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         None => list(&client, arguments),
         Some(Command::End { number, purge }) => end(&client, number, purge),
         Some(Command::Disconnect { ref clients }) => {
-            client.reject_shard("sessions disconnect")?;
             let clients = percent_encode(clients);
             let path = format!("/api/v1/sessions:disconnect?clients={clients}");
             let count = &client.json(Method::Post(""), &path)?["disconnected"];
@@ -72,7 +70,7 @@ fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
         client.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
         filter = format!("&listener={listener}");
     }
-    let sessions = client.list_shards("/api/v1/sessions", &filter)?;
+    let sessions = client.all_pages("/api/v1/sessions", &filter)?;
     Ok(if arguments.json || arguments.format == Format::Json {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
     } else if sessions.is_empty() {
@@ -85,7 +83,6 @@ fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
 fn end(client: &AdminClient, number: u64, purge: bool) -> Result<u8, u8> {
     let query = if purge { "?purge" } else { "" };
     let path = format!("/api/v1/sessions/{number}");
-    let client = client.shard_with(&path)?;
     let result = client.json(Method::Delete, &format!("{path}{query}"))?;
     Ok(terminal::out(match (result["ended"] == 0, purge) {
         (true, _) => format!("session {number} is not connected"),
@@ -105,13 +102,7 @@ fn table(sessions: &[Value]) -> String {
         "SUBSCRIPTIONS",
         "QUEUED",
     ];
-    let table = terminal::table(header, sessions.iter().map(row));
-    if sessions.iter().all(|session| session["shard"].is_null()) {
-        return table;
-    }
-    let shards = sessions.iter().map(|session| session["shard"].to_string());
-    let lines = once("SHARD".to_owned()).chain(shards).zip(table.lines());
-    Vec::from_iter(lines.map(|(shard, line)| format!("{shard:<7}{line}"))).join("\n")
+    terminal::table(header, sessions.iter().map(row))
 }
 
 fn row(session: &Value) -> [String; 8] {

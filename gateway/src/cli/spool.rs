@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, shards, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -48,22 +48,16 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         .map_err(|code| if code == INVALID { FAILED } else { code })?;
     match &arguments.command {
         Command::List => list(&client),
-        Command::Export { name } => {
-            for shard in client.shards_with(&format!("{}?limit=1", spool_path(name)))? {
-                export(&shard, name)?;
-            }
-            Ok(OK)
-        }
+        Command::Export { name } => export(&client, name),
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
-            let messages = &client.total(Method::Post(""), &path)?["messages"];
+            let messages = &client.json(Method::Post(""), &path)?["messages"];
             Ok(terminal::out(format!(
                 "moving {messages} messages to {to}; `weida-gateway spool list` shows what is left"
             )))
         }
         Command::Discard { name } => {
-            let result =
-                client.total(Method::Post(""), &format!("{}:discard", spool_path(name)))?;
+            let result = client.json(Method::Post(""), &format!("{}:discard", spool_path(name)))?;
             Ok(terminal::out(dead_letter::summary(&result, "discard")))
         }
     }
@@ -74,14 +68,13 @@ fn spool_path(name: &str) -> String {
 }
 
 fn list(client: &AdminClient) -> Result<u8, u8> {
-    let spools = client.list_shards("/api/v1/spools", "")?;
+    let spools = client.all_pages("/api/v1/spools", "")?;
     if spools.is_empty() {
         terminal::note("all stored messages belong to running routes");
     }
     let lines = spools.iter().map(|spool| {
         let (route, messages) = (sanitize(&spool["route"]), &spool["messages"]);
-        let shard = shards::suffix(spool);
-        let mut line = format!("{route}{shard}: {messages} messages");
+        let mut line = format!("{route}: {messages} messages");
         for state in as_array(&spool["source_state"]) {
             line += &format!(", {}", sanitize(state));
         }

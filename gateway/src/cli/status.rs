@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::{HttpError, HttpResponse};
-use super::{GlobalArgs, NOT_READY, OK, shards, terminal};
+use super::{GlobalArgs, NOT_READY, OK, terminal};
 use crate::monitor::{FillLevel, approximate_size};
 
 #[derive(Debug, Args)]
@@ -76,12 +76,8 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
     }
     let json = |response: &HttpResponse| serde_json::from_str::<Value>(&response.body).ok();
     let mut detail = json(&ready).unwrap_or_else(|| Value::String(ready.body.trim().to_owned()));
-    if let (200, Some(mut body), Some(detail)) =
-        (status.status, json(&status), detail.as_object_mut())
+    if let (200, Some(body), Some(detail)) = (status.status, json(&status), detail.as_object_mut())
     {
-        if client.shard.is_none() {
-            cover_all_shards(client, &mut body);
-        }
         detail.insert("status".to_owned(), body);
     }
     if as_json {
@@ -118,44 +114,8 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
     }
 }
 
-/// Replaces the routes, brokers and stores of this gateway's shards with those of all shards, and adds
-/// their alarms. `missing_shards` lists the shards that did not respond.
-fn cover_all_shards(client: &AdminClient, status: &mut Value) {
-    let count = as_array(&status["cluster"]["shards"]).len();
-    if count < 2 {
-        return;
-    }
-    let replies = client.ask_shards(count, |client| {
-        let response = client.get("/api/v1/status").ok();
-        let response = response.filter(|response| response.status == 200)?;
-        serde_json::from_str::<Value>(&response.body).ok()
-    });
-    let (mut routes, mut brokers, mut missing) = (Vec::new(), Vec::new(), Vec::new());
-    let mut stores = Vec::new();
-    let mut alarms = as_array(&status["alarms"]).to_vec();
-    for (client, reply) in replies {
-        let Some(reply) = reply else {
-            missing.extend(client.shard);
-            continue;
-        };
-        routes.extend_from_slice(as_array(&reply["routes"]));
-        brokers.extend_from_slice(as_array(&reply["brokers"]));
-        stores.extend_from_slice(as_array(&reply["store_usage"]));
-        for alarm in as_array(&reply["alarms"]) {
-            if !alarms.contains(alarm) {
-                alarms.push(alarm.clone());
-            }
-        }
-    }
-    status["routes"] = shards::add_routes(routes).into();
-    status["brokers"] = brokers.into();
-    status["store_usage"] = stores.into();
-    status["alarms"] = alarms.into();
-    status["missing_shards"] = missing.into();
-}
-
 /// Formats the responses of `/readyz?verbose` and `/api/v1/status`. It skips missing fields,
-/// because the gateway may be an older version.
+/// because a caller without a token gets only the first response.
 fn render(detail: &Value) -> String {
     let mut out = String::new();
     let mut line = |key: &str, value: &str| {
@@ -172,12 +132,6 @@ fn render(detail: &Value) -> String {
     line("state", &sanitize(&status["state"]));
     line("cluster", &sanitize(&status["cluster"]["name"]));
     line("problem", &sanitize(&status["cluster"]["problem"]));
-    for shard in as_array(&status["missing_shards"]) {
-        line(
-            "problem",
-            &format!("shard {shard} is unavailable, and is not counted below"),
-        );
-    }
     line("version", &sanitize(&status["version"]));
     if let Some(seconds) = status["uptime_seconds"].as_u64() {
         line(
@@ -202,7 +156,7 @@ fn render(detail: &Value) -> String {
             "store" => "total".to_owned(),
             kind => format!("{} {}", kind.replace('_', " "), level.name),
         };
-        let text = format!("{part}{}: {level}", shards::suffix(usage));
+        let text = format!("{part}: {level}");
         line("store", &sanitize(&text.into()));
     }
     for listener in as_array(&status["listeners"]) {
@@ -218,12 +172,11 @@ fn render(detail: &Value) -> String {
             reason => format!(" ({reason})"),
         };
         let (name, state) = (sanitize(&broker["name"]), sanitize(&broker["state"]));
-        let shard = shards::suffix(broker);
         let address = match sanitize(&broker["address"]) {
             address if address.is_empty() => address,
             address => format!(" at {address}"),
         };
-        line("broker", &format!("{name}{shard} {state}{address}{reason}"));
+        line("broker", &format!("{name} {state}{address}{reason}"));
     }
     for route in as_array(&status["routes"]) {
         let reason = route_reason(route);

@@ -54,12 +54,6 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         printed: 0,
         status: String::new(),
     };
-    let shards = AdminClient::new(global, &arguments.admin)?.covered_shards()?;
-    if shards > 1 {
-        terminal::note(format!(
-            "showing only shard 0 of {shards}; select another one with `--shard`"
-        ));
-    }
     loop {
         // A reload may have replaced the token, so read it each time.
         let client = AdminClient::new(global, &arguments.admin)?;

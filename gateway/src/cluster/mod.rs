@@ -1,58 +1,58 @@
 //! Runs the gateway as a member of a cluster. This module needs the `cluster` feature.
 //!
-//! It joins the cluster, and ends the process if it loses its place there. The lower layers reach it
-//! only through four traits: `Forwarder` (routes), `Membership` (the monitor), `ShardRelay` (the
-//! admin API) and `Shards` (the event loop).
+//! It joins the cluster as a standby, passes the store to the event loop when it takes over, and
+//! ends the process if it loses its lease. The monitor reaches it through the trait `Membership`.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `shards`, `states` | Starts and drains the topologies of the shards that this gateway owns |
-//! | `forward` | Passes messages to the routes that run only on shard 0 |
 //! | `membership` | This gateway's view of the cluster, with its alarms and metrics |
-//! | `admin` | Passes admin requests to their shard |
 //! | `notes` | Shares bans, failed logins and the digests of the configuration |
-//! | `copies` | The local copies of the shards' stores |
-//! | `labels` | The rows that tie a shard's store to its cluster |
-//! | `network`, `address` | The connections to other gateways |
+//! | `copy` | The local copy of the store |
+//! | `gateway_id` | The ID that the active gateway uses at brokers |
+//! | `network`, `address` | Detects that another gateway's process has ended |
 //! | `transfer` | `store backup`, `cluster import` and `cluster recover` |
 
 mod address;
-pub(crate) mod admin;
-mod copies;
-mod labels;
+mod copy;
+mod gateway_id;
 mod membership;
 mod network;
-pub(crate) mod notes;
-mod shards;
-mod states;
+mod notes;
+#[cfg(feature = "demo")]
+#[cfg(test)]
+mod testing;
 mod transfer;
 
+use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
-use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog, ShardNetwork};
+use weida_bridge::GatewayId;
+use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog};
 use weida_bridge::store::key_hash;
-use weida_cluster::{ClusterError, ClusterStatus, Coordinator, Profile, retry};
+use weida_cluster::{ClusterError, ClusterStatus, Coordinator, Ownership, Profile, retry};
 use zeroize::Zeroizing;
 
-use self::copies::LocalCopies;
+use self::copy::CopyFolder;
 pub use self::membership::metrics::ALL as METRICS;
 use self::network::Transport;
-use self::shards::{OwnedShards, ShardContext};
 use crate::config::{ClusterConfig, Config, StoreSettings};
 use crate::process::resources::Resources;
 use crate::process::sockets::Sockets;
-use crate::process::{DataDir, ExitStatus, Host, OnReady, RunError, fatal, serve};
+use crate::process::takeover::{ActiveParts, Takeover};
+use crate::process::{
+    DataDir, ExitStatus, Host, OnReady, RunError, fatal, identity, serve, storage_failure,
+};
 use crate::telemetry::logging;
 use crate::topology::drain::DrainReport;
 
-/// The size that a log may have beyond twice the size of its store. A gateway that starts to follow
+/// The size that the log may have beyond twice the size of the store. A gateway that starts to follow
 /// the log reads all of it.
 const LOG_SLACK: u64 = 32 << 20;
 
@@ -77,7 +77,6 @@ impl From<ClusterError> for RunError {
 pub(crate) struct Cluster {
     pub(crate) config: Arc<Config>,
     pub(crate) settings: ClusterConfig,
-    pub(crate) shards: usize,
     lease: Duration,
 }
 
@@ -85,7 +84,6 @@ impl Cluster {
     pub(crate) fn new(config: Arc<Config>) -> Option<Self> {
         let settings = config.cluster.clone()?;
         Some(Self {
-            shards: settings.shards.get(),
             lease: settings.lease.get(),
             settings,
             config,
@@ -107,69 +105,66 @@ impl Cluster {
                 self.settings.standalone_store.display()
             )));
         }
-        let (stop, network) = (host.stop.clone(), self.network()?);
-        // With one shard, the connections only reveal that a gateway has ended.
-        let between_shards = (self.shards > 1).then(|| Arc::clone(&network));
-        let relay = between_shards.clone().map(admin::Relay::new);
-        let startup = host.start_admin(relay.map(|relay| Arc::new(relay) as _))?;
+        let stop = host.stop.clone();
+        let startup = host.start_admin()?;
         let resources = Arc::clone(&startup.resources);
-        let (state, identity) = (&resources.state, &resources.identity);
+        let state = &resources.state;
 
-        let (status, observed) = watch::channel(ClusterStatus::default());
-        status.send_modify(|status| status.checkpoints = self.saved_checkpoints());
+        let (status, observed) = watch::channel(ClusterStatus {
+            checkpoints: self.saved_checkpoints(),
+            ..ClusterStatus::default()
+        });
         let addresses = address::choose(&self.config, &self.settings).await;
-        let (settings, members) = (&self.settings, observed.clone());
-        let transport = Transport::start(settings, addresses, identity, &network, members);
+        let transport =
+            Transport::start(self.lease, addresses, &resources.identity, observed.clone());
         let transport = Box::pin(transport).await?;
         let mut profile = self.profile(&resources, startup.admin.address())?;
-        (profile.address, profile.lock_id) = (Some(transport.address.clone()), data_dir.lock_id());
-        let (cluster, address) = (&self.settings.name, &transport.address);
-        state.join_cluster(cluster, &profile.name, observed.clone(), network);
-        match self.shards {
-            1 => info!(code = "CLU001", cluster, address, "waiting as a standby"),
-            _ => info!(code = "CLU020", cluster, address, "joining the cluster"),
-        }
+        profile.address = Some(transport.address.clone());
+        profile.lock_id = data_dir.lock_id();
+        let cluster = &self.settings.name;
+        state.join_cluster(cluster, &profile.name, observed.clone());
+        info!(
+            code = "CLU001",
+            cluster,
+            address = transport.address,
+            "waiting as a standby"
+        );
 
-        let copies = Arc::new(LocalCopies::new(&self, state.metrics(), observed.clone()));
+        let copy = CopyFolder::new(&self, state.metrics(), observed.clone());
         let (own_notes, notes) = watch::channel(serde_json::Value::Null);
         let broker = self.settings.broker.clone();
-        let exchange = notes::exchange(Arc::clone(state), broker, observed, own_notes);
+        let mut background = JoinSet::new();
+        background.spawn(notes::exchange(
+            Arc::clone(state),
+            broker,
+            observed,
+            own_notes,
+        ));
+        background.spawn(copy.clone().maintain());
         let coordinator = Coordinator {
             members_log: self.log(LogPart::Members)?,
-            storage: Arc::clone(&copies) as _,
-            links: Arc::clone(&transport.dialer) as _,
+            store_log: self.log(LogPart::Store)?,
+            copy: Arc::new(copy.clone()),
+            probe: Arc::clone(&transport.peers) as _,
             notes,
             profile,
-            shards: self.shards,
             lease: self.lease,
             log_slack: LOG_SLACK,
             status,
         };
-        let ((sender, owned), leave) = (mpsc::channel(self.shards), CancellationToken::new());
-        let (running, swept) = (coordinator.run(sender, leave.clone()), Arc::clone(&copies));
+        let (sender, ownership) = oneshot::channel();
+        let leave = stop.child_token();
         // It has its own task, so that heartbeats do not wait for the event loop.
         #[expect(clippy::disallowed_methods, reason = "the handle owns the task")]
-        let mut member = AbortOnDropHandle::new(tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                never = exchange => match never {},
-                result = running => result,
-                never = swept.maintain() => match never {},
-            }
-        }));
+        let mut member =
+            AbortOnDropHandle::new(tokio::spawn(coordinator.run(sender, leave.clone())));
 
-        let context = ShardContext {
-            resources: Arc::clone(&resources),
-            network: between_shards,
-            access: Arc::clone(startup.admin.access()),
-            sockets,
-        };
-        let mut serving = Box::pin(async {
-            let front = context.start_front(&self.config).await?;
-            let shards = OwnedShards::new(context, owned, leave.clone());
-            serve(startup, front, Box::new(shards), ready).await
-        });
-        // If this gateway loses a shard, `serving` is dropped without a drain, because another
+        let parts = self
+            .clone()
+            .wait_for_takeover(ownership, resources.gateway_id, sockets);
+        let takeover = Takeover::Waiting(Box::pin(parts));
+        let mut serving = Box::pin(serve(startup, None, takeover, ready));
+        // If this gateway loses its lease, `serving` is dropped without a drain, because another
         // gateway may be serving by then.
         let result = tokio::select! {
             biased;
@@ -177,21 +172,23 @@ impl Cluster {
                 Ok(()) => Ok(serving.as_mut().await),
                 Err(lost) => Err(lost),
             },
+            Some(Err(panic)) = background.join_next() => return Err(fatal(panic)),
             result = &mut serving => {
                 leave.cancel();
                 match (timeout(self.lease, member).await, result) {
-                    // The gateway failed because a store was closed.
+                    // The gateway failed because the store was closed.
                     (Ok(Ok(Err(lost))), Err(_)) => Err(lost),
                     (_, result) => Ok(result),
                 }
             }
         };
         drop(serving);
+        drop(background);
         if result.is_ok() {
             transport.close().await;
         }
-        // The next start finds the copies and the checkpoints that were last saved.
-        drop(copies.close(0..self.shards).await);
+        // The next start finds the copy and the checkpoints that were last saved.
+        drop(copy.close().await);
         result
             .unwrap_or_else(|lost| Err(lost.into()))
             .map_err(|mut error| {
@@ -203,12 +200,29 @@ impl Cluster {
             })
     }
 
-    fn network(&self) -> Result<Arc<ShardNetwork>, ClusterError> {
-        let logs = (0..self.shards).map(|_| self.log(LogPart::Filters));
-        let logs = logs.collect::<Result<_, _>>()?;
-        let network = ShardNetwork::new(self.shards);
-        network.filter_logs.get_or_init(|| logs);
-        Ok(network)
+    /// Waits until this gateway owns the store. A new cluster adopts its `own_id`.
+    async fn wait_for_takeover(
+        self,
+        ownership: oneshot::Receiver<Ownership>,
+        own_id: GatewayId,
+        sockets: Sockets,
+    ) -> Result<ActiveParts, RunError> {
+        let Ok(Ownership { store, release, .. }) = ownership.await else {
+            // The coordinator has ended, and `run` handles its result.
+            return pending().await;
+        };
+        let gateway_id = gateway_id::read_or_insert(&*store, own_id).await?;
+        if gateway_id != own_id {
+            // The gateway needs this ID if it leaves the cluster with its copy.
+            identity::save_gateway_id(&self.config.gateway.data_dir, gateway_id)
+                .map_err(storage_failure)?;
+        }
+        Ok(ActiveParts {
+            store,
+            gateway_id,
+            sockets,
+            release,
+        })
     }
 
     /// Returns the description of this gateway, without an address. Also derives the secret of the
@@ -250,10 +264,9 @@ impl Cluster {
         log.map_err(|error| ClusterError::Log(LogError::Incompatible(error.to_string())))
     }
 
-    /// Returns the settings of the local copy of a shard.
-    fn copy(&self, shard: usize) -> StoreSettings {
+    /// Returns the settings of the local copy.
+    fn copy(&self) -> StoreSettings {
         StoreSettings {
-            path: self.settings.shard_folder(&self.config.store.path, shard),
             is_copy: true,
             ..self.config.store.clone()
         }

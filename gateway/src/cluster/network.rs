@@ -1,59 +1,47 @@
-//! Carries the channels between shards from one gateway to another, over weida.
+//! Detects that another gateway's process has ended, so that a standby need not wait for the lease.
 //!
-//! A channel is one request, whose topic is `SHARD/SERVICE`. The reply confirms that the service
-//! exists, and the two payloads are the channel's two directions. Both ends prove that they have
-//! the cluster's key.
-//!
-//! Every gateway stays connected to all others, and reports these [`Links`] to the coordinator.
+//! Every gateway stays connected to all others over weida, and both ends prove that they have the
+//! cluster's key. A connection carries no messages. It shows that an address leads to a gateway,
+//! because a closed port at a wrong address would prove nothing.
 
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida::{
-    AcceptedConnection, AccessPolicy, Binding, ClientTls, DeniedAccess, ErrorCode, Identity,
-    IncomingRequest, Limits, PeerIdentity, ReconnectPolicy, Replier, Requester, Runtime,
-    RuntimeConfig, ServerTls, TransferMeta, Trust,
+    AcceptedConnection, AccessPolicy, Binding, ClientTls, DeniedAccess, Identity, Limits,
+    PeerIdentity, ReconnectPolicy, Requester, Runtime, RuntimeConfig, ServerTls, Trust,
 };
 use weida_bridge::BoxFuture;
-use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
-use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
-use weida_cluster::{ClusterStatus, Links};
+use weida_bridge::adapter::members::GatewayPhase;
+use weida_cluster::{ClusterStatus, PortProbe};
 
 use super::address::{Addresses, unspecified};
-use crate::config::ClusterConfig;
 use crate::process::{RunError, fatal};
 
-/// The most channels from one gateway to another. QUIC keeps about 40 bytes for each unused one.
-const MAX_CHANNELS: u32 = 110_000;
-
-/// The most bytes that wait for the reader of a channel.
-const CHANNEL_WINDOW_BYTES: u64 = 64 << 10;
-
-/// The time limit for connecting to a gateway, and again for opening a channel.
+/// The time limit for connecting to a gateway.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time between two checks of a connection, and between two attempts to connect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
-/// How long attempts to connect fail before that is logged. A gateway that has just handed over its
-/// shards is gone before the others know.
+/// How long attempts to connect fail before that is logged. A gateway that has just stopped is gone
+/// before the others know.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
-/// How long a gateway that stops waits for the delivery of its last bytes.
+/// How long a gateway that stops waits for its connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The time between two datagrams of a probe. Linux sends a machine one ICMP error per second, for
@@ -68,27 +56,24 @@ pub(super) struct Transport {
     /// The address at which other gateways reach this one.
     pub(super) address: String,
     runtime: Runtime,
-    pub(super) dialer: Arc<Dialer>,
+    pub(super) peers: Arc<Peers>,
     _binding: Binding,
     tasks: JoinSet<()>,
 }
 
 /// The connections to the other gateways.
-#[derive(Debug)]
-pub(super) struct Dialer {
-    status: watch::Receiver<ClusterStatus>,
-    /// The gateways that are not silent, by address.
-    peers: Mutex<HashMap<String, Arc<Peer>>>,
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    /// The gateways that are not silent.
+    by_address: Mutex<HashMap<String, Arc<Peer>>>,
 }
 
-/// The connection to another gateway. Dropping it ends the channels that this gateway has opened.
+/// The connection to another gateway.
 #[derive(Debug)]
 struct Peer {
-    /// A runtime of its own can close the connection while channels still use it.
+    /// A runtime of its own closes the connection when the peer is dropped.
     runtime: Runtime,
     requester: Requester,
-    /// Set while an outage lasts that has been logged.
-    is_unreachable: AtomicBool,
     /// The socket addresses that the gateway had at the last connection.
     targets: Mutex<Vec<SocketAddr>>,
     /// Starts a probe of these addresses.
@@ -102,20 +87,17 @@ struct Peer {
 struct KeyHolders;
 
 impl Transport {
-    /// Accepts channels for the services of `network`, and becomes its dialer.
+    /// Accepts connections, and connects to the gateways that appear in `status`.
     pub(super) async fn start(
-        cluster: &ClusterConfig,
+        lease: Duration,
         (bind, mut advertise): Addresses,
         identity: &Identity,
-        network: &Arc<ShardNetwork>,
         status: watch::Receiver<ClusterStatus>,
     ) -> Result<Self, RunError> {
-        let config = runtime_config(cluster.lease.get());
+        let config = runtime_config(lease);
         let trust = Trust::pin(identity.fingerprint().map_err(fatal)?);
-        let path = format!("/cluster/{}", cluster.name);
         let runtime = Runtime::new(config.clone()).map_err(fatal)?;
         let listener = runtime.listener().with_access_policy(Arc::new(KeyHolders));
-        let replier = listener.replier(&path).map_err(fatal)?;
         let tls = ServerTls::new(identity.clone()).require_client(trust.clone());
         let binding = listener.bind_quic(bind, tls).await.map_err(|error| {
             RunError::fatal(format!("cannot bind `cluster.bind`, {bind}: {error}"))
@@ -124,25 +106,22 @@ impl Transport {
         advertise.port.get_or_insert(bound_port);
 
         let tls = ClientTls::new(trust).with_identity(identity.clone());
-        let peers = Mutex::default();
-        let dialer = Arc::new(Dialer { status, peers });
-        network.set_dialer(Arc::<Dialer>::clone(&dialer));
+        let peers = Arc::<Peers>::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(replier, Arc::clone(network)));
-        tasks.spawn(Arc::clone(&dialer).follow_members(config, tls, path));
+        tasks.spawn(Arc::clone(&peers).follow_members(status, config, tls));
         Ok(Self {
             address: advertise.to_string(),
             runtime,
-            dialer,
+            peers,
             _binding: binding,
             tasks,
         })
     }
 
-    /// Delivers the data of the channels that were shut down, and closes all connections.
+    /// Closes all connections, and notifies the other gateways.
     pub(super) async fn close(mut self) {
         self.tasks.shutdown().await;
-        let peers = std::mem::take(&mut *self.dialer.peers.lock());
+        let peers = std::mem::take(&mut *self.peers.by_address.lock());
         let runtimes = peers.values().map(|peer| peer.runtime.clone());
         let runtimes = runtimes.chain([self.runtime.clone()]);
         let drains = Vec::from_iter(runtimes.map(|runtime| runtime.drain(CLOSE_TIMEOUT)));
@@ -152,7 +131,7 @@ impl Transport {
 
 impl Drop for Transport {
     fn drop(&mut self) {
-        self.dialer.retain_peers(|_| false);
+        self.peers.retain(|_| false);
     }
 }
 
@@ -174,11 +153,6 @@ fn runtime_config(lease: Duration) -> RuntimeConfig {
     let defaults = RuntimeConfig::default();
     RuntimeConfig {
         limits: Limits {
-            max_concurrent_bidi_streams: MAX_CHANNELS,
-            max_concurrent_uni_streams: 16,
-            stream_receive_window: CHANNEL_WINDOW_BYTES,
-            // Stalled channels must not use up the window of the connection.
-            connection_receive_window: 2 * u64::from(MAX_CHANNELS) * CHANNEL_WINDOW_BYTES,
             keep_alive: idle_timeout / 8,
             idle_timeout,
             ..Limits::default()
@@ -190,64 +164,39 @@ fn runtime_config(lease: Duration) -> RuntimeConfig {
     }
 }
 
-/// Passes the channels that other gateways open to their services.
-async fn accept(replier: Replier, network: Arc<ShardNetwork>) {
-    // The backlogs of the services bound these tasks.
-    let mut replies = JoinSet::new();
-    while let Ok(request) = replier.accept().await {
-        while replies.try_join_next().is_some() {}
-        let backlog = (request.meta().topic.as_deref()).and_then(|topic| {
-            let (shard, service) = topic.split_once('/')?;
-            network.service(shard.parse().ok()?, service)
-        });
-        match backlog.and_then(|backlog| backlog.try_reserve_owned().ok()) {
-            Some(permit) => drop(replies.spawn(confirm(request, permit))),
-            None => request.refuse(ErrorCode::Rejected).await,
-        }
-    }
-}
-
-async fn confirm(mut request: IncomingRequest, permit: mpsc::OwnedPermit<Channel>) {
-    let reader = request.take_body();
-    if let Ok(Ok(writer)) = timeout(DIAL_TIMEOUT, request.reply(TransferMeta::default())).await {
-        permit.send(Box::new(tokio::io::join(reader, writer)));
-    }
-}
-
-impl Dialer {
+impl Peers {
     fn peer(&self, address: &str) -> Option<Arc<Peer>> {
-        self.peers.lock().get(address).cloned()
+        self.by_address.lock().get(address).cloned()
     }
 
-    /// Returns the gateway that owns `shard`, unless that is this one.
-    fn owner(&self, shard: usize) -> Option<Arc<Peer>> {
-        let gateways = &self.status.borrow().gateways;
-        let is_owner = |other: &&GatewayView| !other.is_self && other.shards.contains(&shard);
-        self.peer(gateways.iter().find(is_owner)?.address.as_ref()?)
-    }
-
-    /// Connects to each gateway that joins, and ends the channels to it as soon as it is silent.
-    async fn follow_members(self: Arc<Self>, config: RuntimeConfig, tls: ClientTls, path: String) {
-        let (mut status, mut tasks) = (self.status.clone(), JoinSet::new());
+    /// Connects to each gateway that joins, and disconnects as soon as it is silent.
+    async fn follow_members(
+        self: Arc<Self>,
+        mut status: watch::Receiver<ClusterStatus>,
+        config: RuntimeConfig,
+        tls: ClientTls,
+    ) {
+        let mut tasks = JoinSet::new();
         while status.changed().await.is_ok() {
             let mut live = status.borrow_and_update().gateways.clone();
             live.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
             let live = Vec::from_iter(live.into_iter().filter_map(|gateway| gateway.address));
-            self.retain_peers(|address| live.contains(address));
+            self.retain(|address| live.contains(address));
             while tasks.try_join_next().is_some() {}
             for address in live.into_iter().filter(|new| self.peer(new).is_none()) {
                 let runtime = Runtime::with_handle(Handle::current(), config.clone());
                 let peer = Arc::new(Peer {
                     requester: runtime.requester(tls.clone()),
                     runtime,
-                    is_unreachable: AtomicBool::new(false),
                     targets: Mutex::default(),
                     probe: Notify::new(),
                     closed_at: Mutex::default(),
                     removed: CancellationToken::new(),
                 });
-                self.peers.lock().insert(address.clone(), Arc::clone(&peer));
-                let url = format!("weida://{address}{path}");
+                self.by_address
+                    .lock()
+                    .insert(address.clone(), Arc::clone(&peer));
+                let url = format!("weida://{address}/cluster");
                 tasks.spawn(Box::pin(async move {
                     let both = async { tokio::join!(peer.connect(&address, &url), peer.probe()) };
                     peer.removed.run_until_cancelled(both).await;
@@ -256,37 +205,18 @@ impl Dialer {
         }
     }
 
-    fn retain_peers(&self, keep: impl Fn(&String) -> bool) {
-        for (_, peer) in self.peers.lock().extract_if(|address, _| !keep(address)) {
+    fn retain(&self, keep: impl Fn(&String) -> bool) {
+        for (_, peer) in self
+            .by_address
+            .lock()
+            .extract_if(|address, _| !keep(address))
+        {
             peer.removed.cancel();
         }
     }
 }
 
-impl ShardDialer for Dialer {
-    fn dial<'a>(&'a self, shard: usize, service: &'a str) -> BoxFuture<'a, Option<Channel>> {
-        Box::pin(async move {
-            let peer = self.owner(shard).filter(|peer| peer.is_connected())?;
-            let open = async {
-                let meta = TransferMeta::default().with_topic(format!("{shard}/{service}"));
-                let (writer, reply) = peer.requester.open(meta).await.ok()?;
-                Some(Box::new(tokio::io::join(reply.recv().await.ok()?, writer)) as Channel)
-            };
-            let open = timeout(DIAL_TIMEOUT, open);
-            peer.removed.run_until_cancelled(open).await?.ok()?
-        })
-    }
-
-    fn is_unreachable(&self, shard: usize) -> bool {
-        (self.owner(shard)).is_some_and(|peer| peer.is_unreachable.load(Ordering::Relaxed))
-    }
-}
-
-impl Links for Dialer {
-    fn is_connected(&self, address: &str) -> bool {
-        self.peer(address).is_some_and(|peer| peer.is_connected())
-    }
-
+impl PortProbe for Peers {
     fn is_closed(&self, address: &str) -> bool {
         let peer = self.peer(address).inspect(|peer| peer.probe.notify_one());
         let closed_at = peer.and_then(|peer| *peer.closed_at.lock());
@@ -302,6 +232,7 @@ impl Peer {
     /// Stays connected. Never returns.
     async fn connect(&self, address: &str, url: &str) {
         let mut connected_at = Instant::now();
+        let mut is_outage_logged = false;
         loop {
             while self.is_connected() {
                 sleep(RECONNECT_DELAY).await;
@@ -312,7 +243,8 @@ impl Peer {
                 Ok(Ok(())) => {
                     let found = timeout(DIAL_TIMEOUT, lookup_host(address)).await;
                     *self.targets.lock() = found.into_iter().flatten().flatten().collect();
-                    if self.is_unreachable.swap(false, Ordering::Relaxed) {
+                    if is_outage_logged {
+                        is_outage_logged = false;
                         info!(code = "CLU022", address, "gateway is reachable again");
                     }
                     continue;
@@ -320,9 +252,8 @@ impl Peer {
                 Ok(Err(error)) => error.to_string(),
                 Err(_elapsed) => "no response".to_owned(),
             };
-            if connected_at.elapsed() >= QUIET_TIME
-                && !self.is_unreachable.swap(true, Ordering::Relaxed)
-            {
+            if connected_at.elapsed() >= QUIET_TIME && !is_outage_logged {
+                is_outage_logged = true;
                 warn!(
                     code = "CLU021",
                     address,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use weida_bridge::access::auth::SharedFailures;
-use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
+use weida_bridge::adapter::members::{GatewayPhase, GatewayRole, GatewayView};
 use weida_bridge::store::key_hash;
 use weida_cluster::ClusterStatus;
 
@@ -57,7 +57,7 @@ fn hash_tables(settings: &Settings, broker: &str) -> BTreeMap<String, String> {
 
 /// Describes how the configuration of `gateway` differs from that of the one that reports.
 pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayView) -> Option<String> {
-    let own = status.gateways.iter().find(|gateway| gateway.is_self)?;
+    let own = status.own()?;
     let [ours, mut theirs] = [own, gateway].map(|gateway| OperatorState::of(gateway).configuration);
     theirs.retain(|table, hash| ours.get(table).is_some_and(|own| own != hash));
     let tables = Vec::from_iter(theirs.keys().map(|table| format!("[[{table}]]"))).join(", ");
@@ -70,7 +70,7 @@ pub(super) fn difference(status: &ClusterStatus, gateway: &GatewayView) -> Optio
 }
 
 /// Keeps this gateway's `notes` up to date, and applies those of the others.
-pub(crate) async fn exchange(
+pub(super) async fn exchange(
     state: Arc<GatewayState>,
     broker: String,
     mut status: watch::Receiver<ClusterStatus>,
@@ -94,7 +94,11 @@ pub(crate) async fn exchange(
         };
         let mut others = status.borrow().gateways.clone();
         others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
-        let is_owner = Vec::from_iter(others.iter().map(|gateway| !gateway.shards.is_empty()));
+        let is_owner = Vec::from_iter(
+            others
+                .iter()
+                .map(|gateway| gateway.role == GatewayRole::Active),
+        );
         let others = Vec::from_iter(others.iter().map(OperatorState::of));
         // A flood of logins must not cause more announcements than there are ticks.
         if is_tick {

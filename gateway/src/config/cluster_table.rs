@@ -4,12 +4,11 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::adapter::{AnyEnd, AnySpec, RoleKind};
-use weida_bridge::cluster::{LogPart, LogSpec, MAX_SHARDS};
+use weida_bridge::cluster::{LogPart, LogSpec};
 use weida_bridge::config::{Count, Diagnostics, Parsed, Section, Time};
 use weida_bridge::report;
 
@@ -17,27 +16,18 @@ use super::RouteConfig;
 use super::names::{check_reference, names, warn_unused};
 use super::process::{COPY_FOLDER, StoreEngine, StoreSettings, SyncMode};
 
-/// The longest drain of one of several shards. It is short because the shard's clients and routes
-/// wait for the next owner. At-most-once messages that a sink has not taken by then are lost.
-pub const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1500);
-
-/// `[cluster]`: runs several gateways as one. The table must be the same on all of them, except for
-/// `bind` and `advertise`.
+/// `[cluster]`: runs one active gateway and any number of standbys. The table must be the same on
+/// all of them, except for `bind` and `advertise`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct ClusterConfig {
     /// The cluster's name, of letters, digits, `-` and `_`.
     pub name: String,
     /// The `[[broker]]` that replicates the store. It must support replicated streams.
     pub broker: String,
-    /// The number of parts into which sessions are divided. With 1, one gateway is active and the
-    /// others are standbys. With more, all gateways serve clients. It cannot be changed later,
-    /// except from 1 to more.
-    #[serde(default = "default_shards")]
-    pub shards: Count<1, { MAX_SHARDS as u64 }>,
     /// The number of servers that keep a copy of the store.
     #[serde(default = "default_replicas")]
     pub replicas: Count<1, 5>,
-    /// How long a gateway must be silent before others take over its shards, unless its machine
+    /// How long the active gateway must be silent before a standby takes over, unless its machine
     /// reports that its process has ended. A gateway that cannot write for three quarters of this
     /// time stops serving.
     #[serde(default = "default_lease")]
@@ -51,10 +41,6 @@ pub struct ClusterConfig {
     /// The folder of the store that this gateway has without a cluster.
     #[serde(skip)]
     pub standalone_store: PathBuf,
-}
-
-const fn default_shards() -> Count<1, { MAX_SHARDS as u64 }> {
-    Count::new(1)
 }
 
 const fn default_replicas() -> Count<1, 5> {
@@ -116,36 +102,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-fn shard_folder(parent: &Path, shard: usize) -> PathBuf {
-    parent.join(format!("shard-{shard}"))
-}
-
-/// Returns the stores of shards that exist in `parent`, in the order of their numbers.
-#[must_use]
-pub fn shard_folders(parent: &Path) -> Vec<PathBuf> {
-    let folders = (0..MAX_SHARDS).map(|shard| shard_folder(parent, shard));
-    folders.filter(|folder| folder.is_dir()).collect()
-}
-
 impl ClusterConfig {
-    /// Returns the folder of a shard's store, within the folder of the local copies or of a backup.
-    #[must_use]
-    pub fn shard_folder(&self, parent: &Path, shard: usize) -> PathBuf {
-        match self.shards.get() {
-            1 => parent.to_owned(),
-            _ => shard_folder(parent, shard),
-        }
-    }
-
-    /// Limits the time that a component gets for its in-flight messages, so that it has stopped by
-    /// the end of a handover.
-    pub(super) fn component_drain_timeout(&self, configured: Duration) -> Duration {
-        match self.shards.get() {
-            1 => configured,
-            _ => configured.min(HANDOVER_TIMEOUT / 4),
-        }
-    }
-
     /// Returns the settings of the replicated log.
     #[must_use]
     pub fn log_spec(&self, part: LogPart) -> LogSpec {

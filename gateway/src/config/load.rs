@@ -206,16 +206,9 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     #[cfg(feature = "cluster")]
     let cluster = cluster_table::read(&root, &gateway.data_dir, &mut store, out);
     #[cfg(feature = "cluster")]
-    let (cluster_lease, has_several_shards, drain_timeout) = match &cluster {
-        Some(cluster) => (
-            Some(cluster.lease.get()),
-            cluster.shards.get() > 1,
-            cluster.component_drain_timeout(drain_timeout),
-        ),
-        None => (None, false, drain_timeout),
-    };
+    let cluster_lease = cluster.as_ref().map(|cluster| cluster.lease.get());
     #[cfg(not(feature = "cluster"))]
-    let (cluster_lease, has_several_shards) = (None, false);
+    let cluster_lease = None;
     if !cfg!(feature = "cluster") && root.has("cluster") {
         report!(out, error "E008" at root.key("cluster"), "this build cannot join a cluster";
             help: "remove `[cluster]`, or build the gateway with the feature `cluster`");
@@ -247,7 +240,6 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         adapters: &input.adapters,
         instances: &instances,
         settings: &settings,
-        has_several_shards,
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();

@@ -16,8 +16,6 @@ mod limits;
 mod load;
 mod machine;
 mod names;
-#[cfg(feature = "cluster")]
-mod placement;
 mod process;
 mod reference;
 mod route;
@@ -35,14 +33,12 @@ use weida_login::CredentialConfig;
 
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
-pub use self::cluster_table::{ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_folders};
+pub use self::cluster_table::{ClusterConfig, HostPort};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
     credential_files, load, load_files, load_offline, load_text,
 };
-#[cfg(feature = "cluster")]
-pub use self::placement::Placement;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{
     DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,

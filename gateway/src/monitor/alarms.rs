@@ -94,16 +94,10 @@ impl Alarms {
             .iter()
             .flat_map(|component| component.handle.incidents());
         current.extend(self.recent_incidents(incidents.collect(), now));
-        if let Some(index) = state.shard() {
-            for alarm in &mut current {
-                alarm.subject = format!("{} (shard {index})", alarm.subject);
-            }
-        } else {
-            current.splice(..0, process_alarms(state, now));
-            // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
-            // would report a jump.
-            current.extend(self.clock_step(Instant::now(), SystemTime::now()));
-        }
+        current.splice(..0, process_alarms(state, now));
+        // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
+        // would report a jump.
+        current.extend(self.clock_step(Instant::now(), SystemTime::now()));
         self.update(state, current);
     }
 
@@ -233,19 +227,8 @@ fn topology_alarms(
         }
     }
     let clock = SystemTime::now();
-    // The process's state reports the certificates that a shard has in common with it.
-    let process = state.process();
-    let reported = process.map(|process| process.active_config.load_full());
-    let reported = reported.unwrap_or_default();
-    let is_reported = |subject| {
-        reported
-            .certificates
-            .iter()
-            .any(|(known, _)| known == subject)
-    };
     let configured = state.active_config.load();
-    let certificates = configured.certificates.iter();
-    for (subject, expiry) in certificates.filter(|(subject, _)| !is_reported(subject)) {
+    for (subject, expiry) in &configured.certificates {
         if let Some((_, message)) = EXPIRY_STAGES
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)

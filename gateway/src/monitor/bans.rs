@@ -1,15 +1,14 @@
 //! The operators' bans, which are one row of the store.
 //!
 //! Each ban has a version, and a removed ban stays for a while as one that has ended. Lists can
-//! therefore be merged in any order. In a cluster, the gateways exchange their records, and every
-//! shard stores all of them.
+//! therefore be merged in any order. In a cluster, the gateways exchange their records, and the
+//! active one stores them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -52,7 +51,6 @@ pub struct BanInfo {
 pub(crate) struct BanRecord {
     /// The time of the change in milliseconds since the Unix epoch. It is raised above all known
     /// versions, so that a change also wins against one from a gateway whose clock is ahead.
-    #[serde(default)]
     pub(crate) version: u64,
     #[serde(flatten)]
     info: BanInfo,
@@ -90,14 +88,6 @@ fn keep_latest(records: &mut Vec<BanRecord>) {
     });
 }
 
-/// Returns a row with the latest records in the rows of two shards. A damaged row counts as empty.
-#[cfg(feature = "cluster")]
-pub(crate) fn merge_shard_bans(first: &[u8], second: &[u8]) -> Vec<u8> {
-    let mut records = [parse_row(first), parse_row(second)].concat();
-    keep_latest(&mut records);
-    serde_json::to_vec(&records).expect("the keys are strings")
-}
-
 fn parse_row(row: &[u8]) -> Vec<BanRecord> {
     serde_json::from_slice(row).unwrap_or_default()
 }
@@ -124,7 +114,7 @@ pub enum BanError {
     NotSaved(#[from] StoreError),
     /// The change is active, but has not reached a store of the cluster.
     #[error(
-        "the change is active here, but not saved yet, because no owner of a shard has confirmed \
+        "the change is active here, but not saved yet, because no active gateway has confirmed \
          it; see `weida-gateway cluster status`"
     )]
     NotConfirmed,
@@ -138,7 +128,7 @@ pub enum BanError {
 pub(crate) struct SharedVersions {
     /// The version that all of them have.
     pub(crate) everywhere: u64,
-    /// The version that at least one owner of a shard has.
+    /// The version that the active gateway has.
     pub(crate) at_owner: u64,
 }
 
@@ -150,8 +140,8 @@ pub struct BanList {
     pub(crate) records: watch::Sender<Vec<BanRecord>>,
     /// `None` without a cluster.
     pub(crate) shared: watch::Sender<Option<SharedVersions>>,
-    /// The stores in which the records are saved, by shard.
-    stores: Mutex<BTreeMap<usize, Arc<dyn Store>>>,
+    /// The store in which the records are saved. A standby has none.
+    store: Mutex<Option<Arc<dyn Store>>>,
     /// Keeps an older row from being written after a newer one.
     saving: tokio::sync::Mutex<()>,
 }
@@ -163,32 +153,25 @@ impl BanList {
         &self.security
     }
 
-    /// Activates the bans in the store of `shard`, which is 0 without a cluster, and saves all bans
-    /// there from now on.
+    /// Activates the bans in `store`, and saves all bans there from now on.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub async fn open(&self, shard: usize, store: Arc<dyn Store>) -> Result<(), StoreError> {
+    pub async fn open(&self, store: Arc<dyn Store>) -> Result<(), StoreError> {
         let row = store.get(BANS_KEY).await?.unwrap_or_else(|| "[]".into());
         let saved = serde_json::from_slice::<Vec<BanRecord>>(&row).inspect_err(|error| {
             warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
         });
         let saved = saved.unwrap_or_default();
-        self.stores.lock().insert(shard, store);
-        let has_others = self.stores.lock().len() > 1;
-        let has_news = self.merge(saved.clone());
+        *self.store.lock() = Some(store);
+        self.merge(saved.clone());
+        // A standby may have received changes that the last active gateway did not save.
         let is_outdated = *self.records.borrow() != saved;
-        if is_outdated || (has_news && has_others) {
+        if is_outdated {
             // After a failure, the next change saves them.
             drop(self.save().await);
         }
         Ok(())
-    }
-
-    /// Releases the store of a shard. The bans stay active.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn close(&self, shard: usize) {
-        self.stores.lock().remove(&shard);
     }
 
     /// Activates those of `incoming` that are newer than the known ones, and returns whether the
@@ -207,20 +190,17 @@ impl BanList {
         })
     }
 
-    /// Writes the records to all stores, and returns whether there are any. Fails if all of them
-    /// have refused the row.
+    /// Writes the records to the store. Returns `false` if there is no store.
     pub(crate) async fn save(&self) -> Result<bool, StoreError> {
+        let Some(store) = self.store.lock().clone() else {
+            return Ok(false);
+        };
         let _saving = self.saving.lock().await;
         let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
         // An operator must be able to ban the client that has filled the store.
         let batch = Batch::new().put(BANS_KEY, row).with_reserve();
-        let mut writes = Vec::new();
-        for store in self.stores.lock().values() {
-            let (store, batch) = (Arc::clone(store), batch.clone());
-            writes.push(async move { store.batch(batch).await?.await });
-        }
-        let results = join_all(writes).await.into_iter();
-        Ok(results.reduce(Result::or).transpose()?.is_some())
+        store.batch(batch).await?.await?;
+        Ok(true)
     }
 
     /// Returns the bans that have not ended, ordered by their clients.
@@ -307,26 +287,17 @@ mod tests {
     async fn older_list_neither_removes_a_ban_nor_brings_one_back() {
         let [older, newer] = [(); 2].map(|()| Arc::new(MemoryStore::new(u64::MAX, u64::MAX)));
         let bans = BanList::default();
-        bans.open(0, older.clone()).await.unwrap();
-        bans.open(1, newer.clone()).await.unwrap();
+        bans.open(older.clone()).await.unwrap();
         let [ann, bob] =
             ["user:ann", "user:bob"].map(|text| text.parse::<ClientSelector>().unwrap());
         bans.add(ann.clone(), None, None).await.unwrap();
-        bans.stores.lock().remove(&0);
+        bans.open(newer.clone()).await.unwrap();
         bans.remove(&ann).await.unwrap();
         let expected = [bans.add(bob, None, None).await.unwrap()];
-        let stale = older.get(BANS_KEY).await.unwrap().unwrap();
-        for stores in [[&older, &newer], [&newer, &older]] {
-            let put = older.put(BANS_KEY, stale.clone());
-            put.await.unwrap().await.unwrap();
-            let bans = BanList::default();
-            for (shard, store) in stores.into_iter().enumerate() {
-                bans.open(shard, store.clone()).await.unwrap();
-            }
-            assert_eq!(bans.list(), expected);
-            let rows = tokio::try_join!(older.get(BANS_KEY), newer.get(BANS_KEY)).unwrap();
-            assert_eq!(rows.0, rows.1);
-        }
+        bans.open(older.clone()).await.unwrap();
+        assert_eq!(bans.list(), expected);
+        let rows = tokio::try_join!(older.get(BANS_KEY), newer.get(BANS_KEY)).unwrap();
+        assert_eq!(rows.0, rows.1);
     }
 
     #[tokio::test]
@@ -357,7 +328,7 @@ mod tests {
         let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
         let open = async || {
             let bans = BanList::default();
-            bans.open(0, store.clone()).await.unwrap();
+            bans.open(store.clone()).await.unwrap();
             bans
         };
         let is_banned = |bans: &BanList, user| {
@@ -374,7 +345,7 @@ mod tests {
         for bans in [bans, open().await] {
             assert!(is_banned(&bans, "ann") && !is_banned(&bans, "bob"));
         }
-        for row in [r#"[{"clients": "user:ann", "until": 1}]"#, ""] {
+        for row in [r#"[{"version": 1, "clients": "user:ann", "until": 1}]"#, ""] {
             store
                 .put(BANS_KEY, row.into())
                 .await

@@ -33,9 +33,6 @@ pub(crate) struct FillLevel {
     pub(crate) kind: String,
     /// The tenant, the route or the queue's path. `store` for the store.
     pub(crate) name: String,
-    /// The shard, in a cluster with several.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) shard: Option<usize>,
     /// Bytes in use. For durable subscriptions, those of the fullest one.
     bytes: u64,
     /// The configured limit for `bytes`.
@@ -56,7 +53,6 @@ impl FillLevel {
         Self {
             kind: kind.to_owned(),
             name: name.to_owned(),
-            shard: None,
             bytes,
             max_bytes,
             fill_ratio: ratio(bytes, max_bytes),
@@ -224,7 +220,6 @@ impl GatewayState {
         for level in &mut levels {
             let trend = trends.get(&level.key()).filter(|_| !level.refuses_writes);
             level.full_in_seconds = trend.and_then(|trend| trend.full_in_seconds);
-            level.shard = self.shard;
         }
         levels
     }

@@ -14,7 +14,7 @@ use crate::telemetry::logging;
 use crate::telemetry::process_metrics::ProcessMetrics;
 
 impl GatewayState {
-    /// Returns the scope of the process's or the shard's metrics.
+    /// Returns the scope of the process's metrics.
     #[must_use]
     pub const fn metrics(&self) -> &MetricsScope {
         &self.metrics
@@ -24,9 +24,6 @@ impl GatewayState {
     pub fn refresh_metrics(&self) {
         for component in self.components().iter() {
             component.handle.refresh_metrics();
-        }
-        for shard in self.shards() {
-            shard.refresh_metrics();
         }
     }
 
@@ -69,9 +66,9 @@ impl Collector for StateMetrics {
                 .as_secs_f64()
         };
         let reloads = state.reloads();
-        let loaded_at = reloads.last_at().unwrap_or(state.shared.start_time);
+        let loaded_at = reloads.last_at().unwrap_or(state.start_time);
         for (metric, value) in [
-            (metrics::START_TIME, seconds(state.shared.start_time)),
+            (metrics::START_TIME, seconds(state.start_time)),
             (metrics::READY, state.is_ready().into()),
             (metrics::DRAINING, state.is_draining().into()),
             (metrics::MEMORY_PRESSURE, (state.pressure() as u8).into()),
@@ -91,10 +88,10 @@ impl Collector for StateMetrics {
             ConstCounter::new(count).encode(metric.describe(&mut encoder)?)?;
         }
         let mut spans = metrics::SPANS.describe(&mut encoder)?;
-        for (result, count) in state.shared.tracer.load().counts() {
+        for (result, count) in state.tracer.load().counts() {
             ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
         }
-        encode_fill_levels(&state.gather(GatewayState::fill_levels), &mut encoder)?;
+        encode_fill_levels(&state.fill_levels(), &mut encoder)?;
         let membership = state.membership();
         membership.map_or(Ok(()), |membership| membership.encode(&mut encoder))
     }
@@ -106,8 +103,7 @@ fn encode_fill_levels(levels: &[FillLevel], encoder: &mut DescriptorEncoder<'_>)
         let mut family = metric.describe(encoder)?;
         for level in levels {
             let Some(value) = read(level) else { continue };
-            let mut labels = Vec::from_iter(level.shard.map(|index| ("shard", index.to_string())));
-            labels.extend([("kind", level.kind.clone()), ("name", level.name.clone())]);
+            let labels = [("kind", level.kind.as_str()), ("name", level.name.as_str())];
             family.encode_family(&labels)?.encode_gauge(&value)?;
         }
         Ok::<_, fmt::Error>(())

@@ -17,7 +17,6 @@ mod requests;
 mod route_metrics;
 mod samples;
 mod sessions;
-mod shards;
 mod unmatched;
 
 use std::fmt;
@@ -27,9 +26,7 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde_json::json;
-use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::clients::ClientRegistry;
 use weida_bridge::adapter::pressure::PressureLevel;
 use weida_bridge::adapter::{Peers, Queues};
@@ -45,10 +42,10 @@ use crate::telemetry::traces::Tracer;
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
 pub use self::alarms::{Alarm, RaisedAlarm};
+#[cfg(feature = "cluster")]
+pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
 pub use self::bans::{BanError, BanInfo, BanList};
-#[cfg(feature = "cluster")]
-pub(crate) use self::bans::{BanRecord, merge_shard_bans};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
@@ -68,18 +65,8 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Query<T> = Box<dyn Fn() -> T + Send + Sync>;
 
-/// The state of one gateway process, or of one of its shards.
+/// The state of a gateway process.
 pub struct GatewayState {
-    pub(crate) shared: Arc<SharedState>,
-    /// The index, if this is the state of one of several shards.
-    pub(crate) shard: Option<usize>,
-    /// The process's state, if this is the state of a shard.
-    pub(crate) process: Weak<Self>,
-    /// Empty in the state of a shard.
-    pub(crate) shards: watch::Sender<shards::LocalShards>,
-    /// Cancelled when this shard is removed.
-    pub(crate) removed: CancellationToken,
-    is_handing_over: AtomicBool,
     metrics: MetricsScope,
     routes: ArcSwap<Vec<Arc<RouteHandle>>>,
     /// `None` until all components are open.
@@ -94,10 +81,6 @@ pub struct GatewayState {
     client_registry: OnceLock<(ClientRegistry, u64)>,
     registry: OnceLock<Weak<RouteRegistry>>,
     monitor: Monitor,
-}
-
-/// The part of the state that exists once per process.
-pub(crate) struct SharedState {
     name: Arc<str>,
     fingerprint: Fingerprint,
     started: Instant,
@@ -123,7 +106,7 @@ impl GatewayState {
     /// Creates the state of a process without routes or components, and registers its metrics.
     #[must_use]
     pub fn new(name: Arc<str>, fingerprint: Fingerprint, metrics: MetricsScope) -> Arc<Self> {
-        let shared = Arc::new(SharedState {
+        let state = Arc::new(Self {
             name,
             fingerprint,
             started: Instant::now(),
@@ -142,20 +125,6 @@ impl GatewayState {
             is_started: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             last_tick: AtomicU64::new(0),
-        });
-        let state = Arc::new(Self::with_shared(shared, metrics));
-        state.register_metrics();
-        state
-    }
-
-    pub(crate) fn with_shared(shared: Arc<SharedState>, metrics: MetricsScope) -> Self {
-        Self {
-            shared,
-            shard: None,
-            process: Weak::new(),
-            shards: watch::Sender::default(),
-            removed: CancellationToken::new(),
-            is_handing_over: AtomicBool::new(false),
             metrics,
             routes: ArcSwap::default(),
             components: ArcSwapOption::empty(),
@@ -166,31 +135,33 @@ impl GatewayState {
             client_registry: OnceLock::new(),
             registry: OnceLock::new(),
             monitor: Monitor::default(),
-        }
+        });
+        state.register_metrics();
+        state
     }
 
     /// Returns `gateway.name`.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.shared.name
+        &self.name
     }
 
     /// Returns the fingerprint of the gateway's weida key.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
-        self.shared.fingerprint
+        self.fingerprint
     }
 
     /// Returns the bans.
     #[must_use]
     pub fn bans(&self) -> &BanList {
-        &self.shared.bans
+        &self.bans
     }
 
     /// Returns how long the process has been running.
     #[must_use]
     pub fn uptime(&self) -> Duration {
-        self.shared.started.elapsed()
+        self.started.elapsed()
     }
 
     /// Returns the enabled routes, in file order.
@@ -208,13 +179,13 @@ impl GatewayState {
     /// Returns the results of reloads, and the active configuration.
     #[must_use]
     pub fn reloads(&self) -> &ReloadStatus {
-        &self.shared.reloads
+        &self.reloads
     }
 
     /// Returns the recent events.
     #[must_use]
     pub fn events(&self) -> &EventLog {
-        &self.shared.events
+        &self.events
     }
 
     /// Returns the rates and alarms as of the last call to [`sample`](Self::sample).
@@ -226,50 +197,50 @@ impl GatewayState {
     /// Returns the queue of commands for the event loop.
     #[must_use]
     pub fn commands(&self) -> &CommandQueue {
-        &self.shared.commands
+        &self.commands
     }
 
     /// Returns the request counters of the admin API.
     #[must_use]
     pub fn requests(&self) -> &RequestMetrics {
-        &self.shared.requests
+        &self.requests
     }
 
     /// Returns the recently rejected client operations.
     #[must_use]
     pub fn rejection_log(&self) -> &RejectionLog {
-        &self.shared.rejection_log
+        &self.rejection_log
     }
 
     /// Records a rejected client operation.
     pub fn record_rejection(&self, rejection: &Rejection) {
-        if let Some(entry) = self.shared.rejection_log.record(rejection, Instant::now()) {
+        if let Some(entry) = self.rejection_log.record(rejection, Instant::now()) {
             let principal = entry.principal.as_deref().unwrap_or("unauthenticated");
             let fields = serde_json::to_value(&entry).unwrap_or_default();
             let source = Some(&rejection.listener);
             self.audit().record_rejection(source, principal, fields);
-            self.shared.events.push("refusal", entry);
+            self.events.push("refusal", entry);
         }
     }
 
     /// Sets the audit log. Later calls have no effect.
     pub fn set_audit(&self, audit: AuditLog) {
-        self.shared.audit.get_or_init(|| audit);
+        self.audit.get_or_init(|| audit);
     }
 
     /// Returns the audit log. Until one is set, entries are discarded.
     #[must_use]
     pub fn audit(&self) -> &AuditLog {
         static DISCARD: LazyLock<AuditLog> = LazyLock::new(AuditLog::default);
-        self.shared.audit.get().unwrap_or(&DISCARD)
+        self.audit.get().unwrap_or(&DISCARD)
     }
 
     /// Records the start or the end of the process in the audit log.
     pub(crate) fn record_lifecycle(&self, event: &str) {
         let fields = json!({
             "version": env!("CARGO_PKG_VERSION"),
-            "fingerprint": self.shared.fingerprint.to_string(),
-            "config_hash": self.shared.reloads.loaded().settings.hash(),
+            "fingerprint": self.fingerprint.to_string(),
+            "config_hash": self.reloads.loaded().settings.hash(),
         });
         self.audit().record(event, "gateway", fields);
     }
@@ -297,19 +268,18 @@ impl GatewayState {
     }
 
     pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
-        self.shared.tracer.store(tracer);
+        self.tracer.store(tracer);
     }
 
     /// Sets the handle that [`pressure`](Self::pressure) reads. Later calls have no effect.
     pub fn set_pressure(&self, pressure: Pressure) {
-        self.shared.pressure.get_or_init(|| pressure);
+        self.pressure.get_or_init(|| pressure);
     }
 
     /// Returns the memory pressure.
     #[must_use]
     pub fn pressure(&self) -> PressureLevel {
-        self.shared
-            .pressure
+        self.pressure
             .get()
             .map_or(PressureLevel::None, Pressure::level)
     }
@@ -322,11 +292,6 @@ impl GatewayState {
     pub(crate) fn started_registry(&self) -> Option<Arc<RouteRegistry>> {
         self.components.load().as_ref()?;
         self.registry.get()?.upgrade()
-    }
-
-    /// Returns the route `name`, if this shard forwards its messages to shard 0.
-    pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
-        None
     }
 
     /// Returns each ID whose state needs the operator's attention, with a description.
@@ -361,67 +326,53 @@ impl GatewayState {
         &self,
         read: impl Fn() -> Option<(Fingerprint, SystemTime)> + Send + Sync + 'static,
     ) {
-        self.shared.next_key.get_or_init(|| Box::new(read));
+        self.next_key.get_or_init(|| Box::new(read));
     }
 
     /// Returns the key of a pending rotation and when it is due. This reads a file.
     pub(crate) fn next_key(&self) -> Option<(Fingerprint, SystemTime)> {
-        self.shared.next_key.get()?()
+        self.next_key.get()?()
     }
 
     /// Records that the event loop is responsive.
     pub fn tick(&self) {
         let millis = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
-        self.shared.last_tick.store(millis, Ordering::Relaxed);
+        self.last_tick.store(millis, Ordering::Relaxed);
     }
 
-    /// Updates the rates and alarms, also of the shards. The event loop calls this once a second.
+    /// Updates the rates and alarms. The event loop calls this once a second.
     pub fn sample(&self, now: Instant) {
         self.monitor.sample(self, now);
-        for shard in self.shards() {
-            shard.sample(now);
-        }
     }
 
     /// Returns whether the event loop has ticked recently.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        let last_tick = Duration::from_millis(self.shared.last_tick.load(Ordering::Relaxed));
+        let last_tick = Duration::from_millis(self.last_tick.load(Ordering::Relaxed));
         self.uptime().saturating_sub(last_tick) <= LIVENESS_TIMEOUT
     }
 
     /// Marks the end of startup.
     pub fn set_started(&self) {
-        self.shared.is_started.store(true, Ordering::Release);
+        self.is_started.store(true, Ordering::Release);
     }
 
     /// Returns whether startup has ended. The gateway may still not be [ready](Self::is_ready).
     #[must_use]
     pub fn is_started(&self) -> bool {
-        self.shared.is_started.load(Ordering::Acquire)
+        self.is_started.load(Ordering::Acquire)
     }
 
-    /// Marks the start of the shutdown, or of the handover if this is one of several shards.
+    /// Marks the start of the shutdown.
     pub fn set_draining(&self) {
-        if self.shard.is_some() {
-            return self.is_handing_over.store(true, Ordering::Release);
-        }
-        self.shared.is_draining.store(true, Ordering::Release);
-        self.shared
-            .events
-            .push("state", json!({ "process": "draining" }));
+        self.is_draining.store(true, Ordering::Release);
+        self.events.push("state", json!({ "process": "draining" }));
     }
 
-    /// Returns whether the shutdown, or this shard's handover, has begun.
+    /// Returns whether the shutdown has begun.
     #[must_use]
     pub fn is_draining(&self) -> bool {
-        self.shared.is_draining.load(Ordering::Acquire) || self.is_handing_over()
-    }
-
-    /// Returns whether this shard is draining although the process keeps running.
-    pub(crate) fn is_handing_over(&self) -> bool {
-        self.is_handing_over.load(Ordering::Acquire)
-            && !self.shared.is_draining.load(Ordering::Acquire)
+        self.is_draining.load(Ordering::Acquire)
     }
 
     /// Returns the message counts of all routes together.
@@ -444,7 +395,7 @@ impl RejectionSink for GatewayState {
 impl fmt::Debug for GatewayState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
-            .field("name", &self.shared.name)
+            .field("name", &self.name)
             .finish_non_exhaustive()
     }
 }

@@ -8,17 +8,14 @@ use super::{GatewayState, alarms};
 type Check = (&'static str, Option<String>);
 
 impl GatewayState {
-    /// Returns the readiness checks. With several shards, those of the process's state cover only
-    /// the front end, which serves the clients of all shards.
+    /// Returns the readiness checks.
     #[must_use]
     pub fn readiness_checks(&self) -> Vec<Check> {
         let check = |name, fails: bool, reason: &str| (name, fails.then(|| reason.to_owned()));
         if self.is_standby() {
             return vec![check("cluster", true, "this gateway is a standby")];
         }
-        let membership = self.membership().filter(|_| self.shard_count() > 1);
-        let cluster = membership.map(|membership| ("cluster", membership.readiness_problem()));
-        let checks = [
+        vec![
             check(
                 "listeners",
                 !self.has_components(),
@@ -36,32 +33,8 @@ impl GatewayState {
                 "memory is above `memory_max`",
             ),
             check("started", !self.is_started(), "startup is not complete"),
-            check(
-                "draining",
-                self.is_draining(),
-                match self.is_handing_over() {
-                    true => "the shard is being handed over",
-                    false => "the process is draining",
-                },
-            ),
-        ];
-        cluster.into_iter().chain(checks).collect()
-    }
-
-    /// Returns the readiness checks of a shard, which pass only on the gateway that runs it.
-    #[must_use]
-    pub fn shard_readiness_checks(&self, index: usize) -> Vec<Check> {
-        if self.shard_count() == 1 && index == 0 {
-            return self.readiness_checks();
-        }
-        let shard = self.shards.borrow().get(&index).cloned();
-        let elsewhere = || {
-            vec![(
-                "shard",
-                Some(format!("this gateway does not run shard {index}")),
-            )]
-        };
-        shard.map_or_else(elsewhere, |shard| shard.readiness_checks())
+            check("draining", self.is_draining(), "the process is draining"),
+        ]
     }
 
     /// Returns whether all readiness checks pass.

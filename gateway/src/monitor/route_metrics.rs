@@ -23,21 +23,16 @@ pub(super) struct RouteMetrics(pub(super) Weak<GatewayState>);
 
 impl Collector for RouteMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        // Take one snapshot of each route's counters, so that they are consistent with each other
-        // within a scrape.
-        let snapshots = |state: &GatewayState| {
-            let snapshot = |route: &Arc<RouteHandle>| {
-                let shard = state.shard().map(|index| ("shard", index.to_string()));
-                let name = ("route", route.name().as_str().to_owned());
-                let labels = shard.into_iter().chain([name]).collect();
-                (Arc::clone(route), route.engine().counters(), labels)
-            };
-            state.routes().iter().map(snapshot).collect()
-        };
-        let routes = self.0.upgrade().map(|state| state.gather(snapshots));
-        let Some(routes) = routes.filter(|routes| !routes.is_empty()) else {
+        let Some(state) = self.0.upgrade() else {
             return Ok(());
         };
+        // Take one snapshot of each route's counters, so that they are consistent with each other
+        // within a scrape.
+        let snapshot = |route: &Arc<RouteHandle>| (Arc::clone(route), route.engine().counters());
+        let routes: Vec<_> = state.routes().iter().map(snapshot).collect();
+        if routes.is_empty() {
+            return Ok(());
+        }
         let mut writer = RouteEncoder { encoder, routes };
         writer.write_totals()?;
         writer.write_causes()?;
@@ -50,11 +45,10 @@ impl Collector for RouteMetrics {
 }
 
 type ReadCounter = fn(&RouteHandle, &Counters) -> u64;
-type RouteLabels = Vec<(&'static str, String)>;
 
 struct RouteEncoder<'a> {
     encoder: DescriptorEncoder<'a>,
-    routes: Vec<(Arc<RouteHandle>, Counters, RouteLabels)>,
+    routes: Vec<(Arc<RouteHandle>, Counters)>,
 }
 
 impl RouteEncoder<'_> {
@@ -165,9 +159,10 @@ impl RouteEncoder<'_> {
             ConstGauge::new(route.oldest_age(now).as_secs_f64())
         })?;
         let mut lags = metrics::ROUTE_LAG.describe(&mut self.encoder)?;
-        for (route, _, labels) in &self.routes {
+        for (route, _) in &self.routes {
             if let Some(lag) = route.engine().source_lag() {
-                ConstGauge::new(lag as f64).encode(lags.encode_family(labels)?)?;
+                let labels = [("route", route.name().as_str())];
+                ConstGauge::new(lag as f64).encode(lags.encode_family(&labels)?)?;
             }
         }
         self.write_per_route(&metrics::ROUTE_DIFFERENCE, |_, counters| {
@@ -192,8 +187,9 @@ impl RouteEncoder<'_> {
         read: impl Fn(&RouteHandle, &Counters) -> T,
     ) -> fmt::Result {
         let mut family = metric.describe(&mut self.encoder)?;
-        for (route, counters, labels) in &self.routes {
-            read(route, counters).encode(family.encode_family(labels)?)?;
+        for (route, counters) in &self.routes {
+            let labels = [("route", route.name().as_str())];
+            read(route, counters).encode(family.encode_family(&labels)?)?;
         }
         Ok(())
     }
@@ -205,10 +201,9 @@ impl RouteEncoder<'_> {
         read: impl for<'r> Fn(&'r RouteHandle, &Counters) -> Vec<(&'r str, T)>,
     ) -> fmt::Result {
         let mut family = metric.describe(&mut self.encoder)?;
-        for (route, counters, labels) in &self.routes {
+        for (route, counters) in &self.routes {
             for (value, series) in read(route, counters) {
-                let labels = labels.iter().map(|(key, value)| (*key, value.as_str()));
-                let labels: Vec<_> = labels.chain([(metric.labels[1], value)]).collect();
+                let labels = [("route", route.name().as_str()), (metric.labels[1], value)];
                 series.encode(family.encode_family(&labels)?)?;
             }
         }

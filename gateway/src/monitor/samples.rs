@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
@@ -149,16 +149,6 @@ impl Monitor {
 
     /// Takes one sample, and publishes an event for each change.
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
-        // A handover pauses the routes, which is not a change to report.
-        if state.is_handing_over() {
-            return;
-        }
-        let with_shard = |mut event: Value| {
-            if let Some(index) = state.shard() {
-                event["shard"] = index.into();
-            }
-            event
-        };
         let all = state.routes();
         let mut rates = Vec::new();
         let mut routes = self.routes.lock();
@@ -187,7 +177,7 @@ impl Monitor {
                 let is_healthy = |state| matches!(state, RouteState::Idle | RouteState::Flowing);
                 if !(is_healthy(route_state) && is_healthy(sample.state)) {
                     info!(
-                        code = "RTE014", route = %route.name(), shard = state.shard(),
+                        code = "RTE014", route = %route.name(),
                         state = route_state.as_str(), reason = reason.as_deref(),
                         "route state changed"
                     );
@@ -197,7 +187,7 @@ impl Monitor {
                 let name = route.name().as_str();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
-                state.events().push("state", with_shard(event));
+                state.events().push("state", event);
             }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
@@ -212,7 +202,7 @@ impl Monitor {
             }
         }
         drop(routes);
-        if state.events().has_subscribers() && (state.shard_count() == 1 || !rates.is_empty()) {
+        if state.events().has_subscribers() {
             let entries = rates.iter().map(|(name, rate, drops)| {
                 json!({
                     "route": name.as_str(),
@@ -224,7 +214,7 @@ impl Monitor {
                     "lost": drops,
                 })
             });
-            let entries: Vec<_> = entries.map(with_shard).collect();
+            let entries: Vec<_> = entries.collect();
             state.events().push("rates", entries);
         }
         self.sample_brokers(state);

@@ -301,7 +301,7 @@ impl GatewayState {
                 watch.is_logged = true;
                 // The topics are left out, because the log may have more readers than the API.
                 info!(
-                    code = "RTE021", route = %route.name(), shard = self.shard(),
+                    code = "RTE021", route = %route.name(),
                     similar_topics = hint.similar_topics.len(), "route {}", hint.message
                 );
             }

@@ -14,7 +14,7 @@ use super::TICK;
 use super::files::CHECK_INTERVAL;
 use super::host::{SignalAction, Signals};
 use super::reload::{Gateway, Preparation, Trigger};
-use super::shards::ShardEvent;
+use super::takeover::Takeover;
 use super::watch::CounterWatch;
 use crate::monitor::{Command, GatewayState, ReloadResult};
 use crate::telemetry::logging;
@@ -55,30 +55,29 @@ impl PendingReload {
 }
 
 /// Runs until a signal, an admin command, `stop` or a failure ends the process. `on_ready` is
-/// called whenever a shard has started, and when the gateway has joined a cluster of several.
+/// called when a standby has taken over.
 ///
-/// Shards and reloads take turns: a reload begins only while no shard is starting, and no shard
-/// begins to start or to drain during a reload. So each reload reaches every shard.
+/// A takeover and a reload never overlap, so the topology cannot miss a configuration.
 pub(super) async fn run(
     gateway: &mut Gateway,
+    mut takeover: Takeover,
     signals: &mut Signals,
     stop: &CancellationToken,
     mut on_ready: impl FnMut(&Gateway),
 ) -> ShutdownRequest {
     let mut commands = gateway.state.commands().take_receiver();
     let failed = gateway.failed.clone();
-    let start = Instant::now();
+    let mut start = Instant::now();
     let mut ticks = interval(TICK);
     let mut file_checks = interval_at(start + CHECK_INTERVAL, CHECK_INTERVAL);
     file_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_joining = gateway.state.shard_count() > 1;
     let mut counters = CounterWatch::default();
     let mut reload: Option<PendingReload> = None;
     // A request that arrives during a reload triggers another reload, because the files may have
     // changed in the meantime.
     let mut requested: Option<Waiters> = None;
     loop {
-        let may_reload = reload.is_none() && !gateway.shards.is_starting();
+        let may_reload = reload.is_none() && !takeover.is_starting();
         if may_reload && let Some(waiters) = requested.take() {
             gateway.manager.reloading();
             reload = Some(PendingReload::start(gateway, Trigger::Request, waiters));
@@ -91,16 +90,20 @@ pub(super) async fn run(
             panic = wait_for_panic(&mut gateway.topology) => {
                 return stop_after_panic(gateway, &panic);
             }
-            true = gateway.state.wait_until_joined(), if is_joining => {
-                is_joining = false;
-                on_ready(gateway);
-            }
-            event = gateway.shards.next(&gateway.config, is_reloading) => {
-                if matches!(event, ShardEvent::Started) {
-                    on_ready(gateway);
-                }
-                if let Some(request) = handle_shard_event(gateway, event) {
-                    return request;
+            step = takeover.advance(&gateway.resources, &gateway.config), if !is_reloading => {
+                match step {
+                    Ok(None) => {}
+                    Ok(Some((topology, release))) => {
+                        gateway.topology = Some(topology);
+                        gateway.release = Some(release);
+                        // `strict_start` counts from the takeover.
+                        start = Instant::now();
+                        on_ready(gateway);
+                    }
+                    Err(error) => {
+                        gateway.failure = Some(error);
+                        failed.cancel();
+                    }
                 }
             }
             action = signals.next() => match action {
@@ -142,36 +145,12 @@ pub(super) async fn run(
                 state.sample(now);
                 logging::tick(now);
                 counters.summarize_suppressed(now);
-                if gateway.topology.is_some() {
+                if !gateway.is_standby() {
                     counters.check(state, config, now);
-                }
-                if !config.is_in_cluster() {
                     check_strict_start(state, start, &failed);
-                }
-                for shard in gateway.shards.running_mut() {
-                    shard.counters.check(&shard.state, config, now);
-                    if let Some(start) = shard.started_at {
-                        check_strict_start(&shard.state, start, &failed);
-                    }
                 }
             }
         }
-    }
-}
-
-/// Records the failure of a shard, and returns the shutdown that it requires.
-pub(super) fn handle_shard_event(
-    gateway: &mut Gateway,
-    event: ShardEvent,
-) -> Option<ShutdownRequest> {
-    match event {
-        ShardEvent::Progress | ShardEvent::Started => None,
-        ShardEvent::FailedToStart(error) => {
-            gateway.failure.get_or_insert(error);
-            gateway.failed.cancel();
-            Some(ShutdownRequest::Drain(None))
-        }
-        ShardEvent::Panicked(panic) => Some(stop_after_panic(gateway, &panic)),
     }
 }
 

@@ -67,10 +67,8 @@ fn sample(
 ) {
     let mut until_next = Duration::ZERO;
     let set_route_pressure = |level| {
-        let shards = state.shards();
-        for state in shards.iter().map(Arc::as_ref).chain([state]) {
-            let routes = state.routes();
-            routes.iter().for_each(|route| route.set_pressure(level));
+        for route in state.routes().iter() {
+            route.set_pressure(level);
         }
     };
     while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {

@@ -3,8 +3,8 @@
 //! Startup locks the data directory, opens the store, loads the identity, starts the admin API
 //! (live, but not ready), and then starts the routes and components. An unreachable broker does not
 //! delay startup. A listener that cannot bind its address aborts it. In a cluster, the
-//! gateway joins after the admin API has started, and runs one topology for each shard that it
-//! owns. With several shards, it also runs a front end.
+//! gateway joins after the admin API has started, and starts its routes and components when it takes
+//! over.
 
 mod event_loop;
 mod files;
@@ -13,16 +13,15 @@ pub mod identity;
 mod memory;
 mod reload;
 pub(crate) mod resources;
-pub(crate) mod shards;
 mod shutdown;
 pub mod sockets;
 mod systemd;
-pub(crate) mod watch;
+pub(crate) mod takeover;
+mod watch;
 
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +29,6 @@ use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::adapter::Process;
 use weida_bridge::config::files::{FileSnapshot, is_in_snapshot};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Pressure, TaskScope};
@@ -40,11 +38,11 @@ use self::files::FileDigests;
 pub(crate) use self::host::DataDir;
 use self::host::Signals;
 use self::reload::Gateway;
-use self::resources::{Resources, TopologyParts, warn_unused_sockets};
-use self::shards::{NoShards, Shards};
+use self::resources::Resources;
 use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
-use crate::admin::{AccessControl, AdminServer, ShardRelay};
+use self::takeover::Takeover;
+use crate::admin::{AccessControl, AdminServer};
 use crate::config::{COPY_FOLDER, Config, ConfigSource};
 pub use crate::monitor::BoundAddress;
 use crate::monitor::GatewayState;
@@ -104,7 +102,7 @@ pub enum ExitStatus {
     DrainExpired,
     /// The data folder is locked or unusable.
     Storage,
-    /// The gateway has lost a shard of its cluster, and must start again.
+    /// The gateway has lost its lease in the cluster, and must start again.
     Rejoin,
 }
 
@@ -224,15 +222,12 @@ impl Host {
     }
 
     /// Loads the identity, and starts the admin API.
-    pub(crate) fn start_admin(
-        self,
-        relay: Option<Arc<dyn ShardRelay>>,
-    ) -> Result<Startup, RunError> {
+    pub(crate) fn start_admin(self) -> Result<Startup, RunError> {
         let config = &self.config;
         let resources =
             config.with_files(|| create_resources(config, self.metrics, self.failed))?;
         let state = Arc::clone(&resources.state);
-        let admin = config.with_files(|| AdminServer::start_with(&config.admin, state, relay));
+        let admin = config.with_files(|| AdminServer::start(&config.admin, state));
         Ok(Startup {
             resources: Arc::new(resources),
             admin: admin.map_err(fatal)?,
@@ -260,24 +255,13 @@ pub(crate) async fn run_standalone(
     let store = store.map_err(storage_failure)?;
     mark_store(&config.gateway.data_dir, &config.store);
     let storage = storage::load(&config, store, host.failed.clone()).await;
-    let (storage, startup) = (storage.map_err(storage_failure)?, host.start_admin(None)?);
+    let storage = storage.map_err(storage_failure)?;
+    let startup = host.start_admin()?;
     let resources = Arc::clone(&startup.resources);
-    if let Some(store) = storage.durable.clone() {
-        let bans = resources.state.bans();
-        bans.open(0, store).await.map_err(storage_failure)?;
-    }
-    let parts = TopologyParts {
-        config,
-        state: Arc::clone(&resources.state),
-        gateway_id: resources.gateway_id,
-        storage: Some(storage),
-        process: Process::default(),
-        sockets,
-        tolerates_failures: false,
-    };
-    let topology = resources.start_topology(parts).await?;
-    warn_unused_sockets(topology.unused_sockets());
-    Box::pin(serve(startup, Some(topology), Box::new(NoShards), ready)).await
+    let topology = resources
+        .start_topology(config, storage, resources.gateway_id, sockets)
+        .await?;
+    Box::pin(serve(startup, Some(topology), Takeover::Done, ready)).await
 }
 
 /// Refuses to start a former member of a cluster with a new, empty store.
@@ -287,26 +271,18 @@ fn check_no_copy(config: &Config) -> Result<(), RunError> {
     if !copy.exists() || store.exists() {
         return Ok(());
     }
-    let mut entries = copy.read_dir().into_iter().flatten().flatten();
-    let has_shards = entries.any(|entry| entry.file_name().as_bytes().starts_with(b"shard-"));
-    let (copy, store) = (copy.display(), store.display());
-    Err(RunError::storage(match has_shards {
-        true => format!(
-            "this gateway was in a cluster with several shards; delete {copy} to start with an \
-             empty store"
-        ),
-        false => format!(
-            "this gateway was in a cluster; rename {copy} to {store} to keep its copy of the \
-             store, or delete it"
-        ),
-    }))
+    Err(RunError::storage(format!(
+        "this gateway was in a cluster; rename {} to {} to keep its copy of the store, or delete it",
+        copy.display(),
+        store.display()
+    )))
 }
 
-/// Runs the gateway until it stops.
+/// Runs the gateway until it stops. A standby has no `topology` until its `takeover`.
 pub(crate) async fn serve(
     startup: Startup,
     topology: Option<Topology>,
-    shards: Box<dyn Shards>,
+    takeover: Takeover,
     ready: OnReady<'_>,
 ) -> Result<DrainReport, RunError> {
     let Startup {
@@ -335,8 +311,9 @@ pub(crate) async fn serve(
         config,
         files,
         topology,
-        shards,
-        abort: resources.abort.clone(),
+        release: None,
+        resources: Arc::clone(&resources),
+        abort: CancellationToken::new(),
         memory,
         memory_watch,
         tracer: Arc::clone(tracer),
@@ -352,13 +329,13 @@ pub(crate) async fn serve(
             ready(announce_ready(gateway, address));
         }
     };
-    match (gateway.is_standby(), state.shard_count()) {
-        (true, _) => gateway.manager.started(true, &gateway.status_line()),
-        (false, 1) => announce(&gateway),
-        (false, _) => gateway.manager.started(false, &gateway.status_line()),
+    if gateway.is_standby() {
+        gateway.manager.started(true, &gateway.status_line());
+    } else {
+        announce(&gateway);
     }
 
-    let request = event_loop::run(&mut gateway, &mut signals, &stop, announce).await;
+    let request = event_loop::run(&mut gateway, takeover, &mut signals, &stop, announce).await;
     if !failed.is_cancelled() {
         // A gateway that was asked to stop must not restart if it loses its lease during the drain.
         stop.cancel();
@@ -383,7 +360,7 @@ pub(crate) async fn serve(
 }
 
 /// Loads or creates the identity, and opens the audit log.
-pub(crate) fn create_resources(
+fn create_resources(
     config: &Config,
     metrics: MetricsScope,
     failed: CancellationToken,
@@ -426,7 +403,6 @@ pub(crate) fn create_resources(
         tracer,
         pressure,
         failed,
-        abort: CancellationToken::new(),
     })
 }
 

@@ -1,18 +1,17 @@
 //! Reloads the configuration while the process runs.
 //!
-//! The first phase loads the files and prepares every topology on a blocking thread, while the
-//! event loop keeps running. If it fails, nothing has changed. The second phase applies them all.
+//! The first phase loads the files and prepares the topology on a blocking thread, while the
+//! event loop keeps running. If it fails, nothing has changed. The second phase applies it.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 use weida_bridge::TaskScope;
 use weida_bridge::config::files::FileSnapshot;
@@ -20,7 +19,7 @@ use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_net::PreparedTls;
 
 use super::files::FileDigests;
-use super::shards::{Placer, Shards};
+use super::resources::Resources;
 use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
@@ -42,10 +41,12 @@ pub(super) struct Gateway {
     pub(super) state: Arc<GatewayState>,
     pub(super) config: Arc<Config>,
     pub(super) files: FileDigests,
-    /// The whole gateway, or the front end of a cluster. `None` in a cluster with one shard.
+    /// `None` while the gateway is a standby.
     pub(super) topology: Option<Topology>,
-    pub(super) shards: Box<dyn Shards>,
-    /// Ends all drains at once.
+    /// Lets a standby take over when it is dropped, which must be after `topology`.
+    pub(super) release: Option<DropGuard>,
+    pub(super) resources: Arc<Resources>,
+    /// Ends the drain at once.
     pub(super) abort: CancellationToken,
     /// `None` if the size of the machine's memory is unknown.
     pub(super) memory: Option<Arc<ArcSwap<MemoryLimits>>>,
@@ -57,7 +58,7 @@ pub(super) struct Gateway {
     pub(super) prepare_permit: Arc<Semaphore>,
     /// Cancelled when a part of the process has failed.
     pub(super) failed: CancellationToken,
-    /// The reason why a shard could not start.
+    /// The reason why a takeover has failed.
     pub(super) failure: Option<RunError>,
 }
 
@@ -82,8 +83,8 @@ pub(super) struct NextConfig {
     is_retry: bool,
     files: FileDigests,
     snapshot: FileSnapshot,
-    /// In the order of [`Gateway::topologies`].
-    topologies: Vec<PreparedTopology>,
+    /// `None` on a standby.
+    topology: Option<PreparedTopology>,
     admin_tls: Option<PreparedTls>,
 }
 
@@ -91,7 +92,7 @@ pub(super) struct NextConfig {
 struct Preparer {
     config: Arc<Config>,
     files: FileDigests,
-    planners: Vec<(Placer, ReloadPlanner)>,
+    planner: Option<ReloadPlanner>,
     access: Arc<AccessControl>,
 }
 
@@ -136,15 +137,15 @@ impl Preparer {
             && active.admin.token == config.admin.token
             && active.credentials == config.credentials
             && active.telemetry.otlp == config.telemetry.otlp;
-        let mut planners = self.planners.iter();
-        if is_same && !planners.any(|(_, planner)| planner.has_failed_components()) {
+        let planner = self.planner.as_ref();
+        if is_same && !planner.is_some_and(ReloadPlanner::has_failed_components) {
             return Ok(None);
         }
         let restart_errors = needs_restart(&active.loaded.settings, &changes);
         if restart_errors.has_errors() {
             return Err(restart_errors.entries().to_vec());
         }
-        // Components that run on another gateway may start here later, with these files.
+        // A takeover, or a restart after a lost lease, builds the components from these files.
         if trigger == Trigger::Timer && config.is_in_cluster() && files != self.files {
             let (input, texts) = (&config.loaded.input, config.loaded.files.clone());
             load_files(input, texts, &snapshot, Diagnostics::default())
@@ -155,12 +156,13 @@ impl Preparer {
         let admin_tls = admin_tls
             .transpose()
             .map_err(|error| failure(logging::error_chain(&error)))?;
-        let mut topologies = Vec::new();
-        for (place, planner) in &self.planners {
-            let topology = planner.prepare(&place(&config));
-            topologies.push(topology.map_err(|error| error.diagnostics(&config))?);
-        }
-        if is_same && !topologies.iter().any(PreparedTopology::starts_components) {
+        let topology = planner.map(|planner| planner.prepare(&config)).transpose();
+        let topology = topology.map_err(|error| error.diagnostics(&config))?;
+        if is_same
+            && !topology
+                .as_ref()
+                .is_some_and(PreparedTopology::starts_components)
+        {
             return Ok(None);
         }
         Ok(Some(Box::new(NextConfig {
@@ -169,29 +171,22 @@ impl Preparer {
             is_retry: is_same,
             files,
             snapshot,
-            topologies,
+            topology,
             admin_tls,
         })))
     }
 }
 
 impl Gateway {
-    /// Returns whether this is a cluster with one shard, which another gateway runs.
-    pub(super) fn is_standby(&self) -> bool {
-        self.topologies().next().is_none()
-    }
-
-    /// Returns the running topologies, each with its shard unless it is the gateway's own.
-    fn topologies(&self) -> impl Iterator<Item = (Option<usize>, &Topology)> {
-        let own = self.topology.iter().map(|topology| (None, topology));
-        let shards = self.shards.running().into_iter();
-        own.chain(shards.map(|shard| (Some(shard.index), &shard.topology)))
+    pub(super) const fn is_standby(&self) -> bool {
+        self.topology.is_none()
     }
 
     /// Frees the removed routes that are no longer in use. Do not call this during a reload.
     pub(super) fn release_unused_routes(&self) {
-        self.topologies()
-            .for_each(|(_, topology)| topology.routes.release_unused());
+        if let Some(topology) = &self.topology {
+            topology.routes.release_unused();
+        }
     }
 
     /// Returns the status for the service manager.
@@ -208,13 +203,10 @@ impl Gateway {
     /// Runs the first phase of a reload.
     pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
         let permit = Arc::clone(&self.prepare_permit).try_acquire_owned();
-        let planners = self.topologies();
-        let planners =
-            planners.map(|(shard, topology)| (self.shards.placer(shard), topology.planner()));
         let preparer = Preparer {
             config: Arc::clone(&self.config),
             files: self.files.clone(),
-            planners: planners.collect(),
+            planner: self.topology.as_ref().map(Topology::planner),
             access: Arc::clone(&self.access),
         };
         async move {
@@ -257,10 +249,11 @@ impl Gateway {
             Ok(None) => self.unchanged(trigger),
             Err(diagnostics) => self.rejected(trigger, diagnostics),
         };
-        if trigger == Trigger::Request {
+        if trigger == Trigger::Request
+            && let Some(topology) = &self.topology
+        {
             // An issuer can withdraw a key without a change to any file.
-            self.topologies()
-                .for_each(|(_, topology)| topology.refresh_token_keys());
+            topology.refresh_token_keys();
         }
         self.report_result(trigger, &result);
         result
@@ -269,12 +262,9 @@ impl Gateway {
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
         (config.loaded.snapshot).copy_from(&next.snapshot, |_| true);
-        let shards = self.shards.running_mut().into_iter();
-        let shards = shards.map(|shard| &mut shard.topology);
-        let topologies = self.topology.iter_mut().chain(shards).zip(next.topologies);
-        let commits = Vec::from_iter(topologies.map(|(topology, next)| topology.commit(next)));
-        join_all(commits).await;
-        if config.is_in_cluster() {
+        if let Some((topology, prepared)) = self.topology.as_mut().zip(next.topology) {
+            topology.commit(prepared).await;
+        } else {
             self.state.configure(&config);
         }
         if let Some((active, limits)) = self.memory.as_ref().zip(config.memory) {

@@ -1,24 +1,20 @@
-//! Drains the process: first its shards, and then its own topology.
+//! Drains the process.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, interval, timeout};
+use tokio::time::{Instant, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::TICK;
-use super::event_loop::{ShutdownRequest, handle_shard_event};
+use super::event_loop::ShutdownRequest;
 use super::host::{SignalAction, Signals};
 use super::reload::Gateway;
 use crate::admin::Status;
 use crate::monitor::GatewayState;
-use crate::topology::Topology;
 use crate::topology::drain::DrainReport;
-
-/// The time that a front end gets even if the shards have used up the timeout.
-const MIN_FRONT_TIME: Duration = Duration::from_secs(1);
 
 /// Drains the gateway. SIGQUIT or a second signal aborts the drain.
 pub(super) async fn run(
@@ -73,29 +69,17 @@ async fn drain(
     let start = Instant::now();
     gateway.state.set_draining();
     if !delay.is_zero() && !gateway.is_standby() {
-        let serve = async {
-            loop {
-                let event = gateway.shards.next(&gateway.config, false).await;
-                handle_shard_event(gateway, event);
-            }
-        };
-        abort.run_until_cancelled(timeout(delay, serve)).await;
+        abort.run_until_cancelled(sleep(delay)).await;
     }
     // Lift the memory pressure, so that buffered messages can be delivered.
     gateway.memory_watch.token().cancel();
-    let (shards, own) = (&mut gateway.shards, gateway.topology.take());
-    let is_front = gateway.config.is_in_cluster();
-    // The front end relays the last packets of the shards, so it stops after them.
-    let mut report = shards
-        .leave(start + limit, requested_timeout.is_some())
-        .await;
-    if let Some(shutdown) = own.map(Topology::into_shutdown) {
-        let mut remaining = limit.saturating_sub(start.elapsed());
-        if is_front {
-            remaining = remaining.max(MIN_FRONT_TIME);
-        }
-        report.add(shutdown.run(remaining, abort).await);
+    let mut report = DrainReport::default();
+    if let Some(topology) = gateway.topology.take() {
+        let remaining = limit.saturating_sub(start.elapsed());
+        report = topology.into_shutdown().run(remaining, abort).await;
     }
+    // The store has no more writers, so a standby can take over.
+    drop(gateway.release.take());
     report.took = start.elapsed();
     report
 }

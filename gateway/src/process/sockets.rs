@@ -3,8 +3,6 @@
 //! They stay open while the process restarts, so that no client is refused.
 
 use std::collections::BTreeMap;
-#[cfg(feature = "cluster")]
-use std::io;
 
 use listenfd::ListenFd;
 use weida_bridge::adapter::InheritedSocket;
@@ -34,19 +32,5 @@ impl Sockets {
             Some((name.to_owned(), socket?))
         });
         Self(sockets.collect())
-    }
-
-    /// Returns duplicates of the sockets.
-    #[cfg(feature = "cluster")]
-    pub(crate) fn try_clone(&self) -> io::Result<Self> {
-        let duplicates = self.0.iter().map(|(name, socket)| {
-            let duplicate = match socket {
-                InheritedSocket::Tcp(socket) => InheritedSocket::Tcp(socket.try_clone()?),
-                InheritedSocket::Unix(socket) => InheritedSocket::Unix(socket.try_clone()?),
-                InheritedSocket::Udp(socket) => InheritedSocket::Udp(socket.try_clone()?),
-            };
-            Ok((name.clone(), duplicate))
-        });
-        duplicates.collect::<io::Result<_>>().map(Self)
     }
 }

@@ -252,11 +252,7 @@ impl RouteHandle {
         tenant_rate: Option<Arc<RateLimiter>>,
     ) -> Arc<Self> {
         let storage = shared.storage.as_deref();
-        let mut settings = match config.is_forwarded {
-            #[cfg(feature = "cluster")]
-            true => config.forwarding_settings(),
-            _ => config.settings(),
-        };
+        let mut settings = config.settings();
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
         let ends = shared.engine.prepare(settings);

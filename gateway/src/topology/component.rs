@@ -1,21 +1,16 @@
 //! A running component (a listener or broker connection), and the lifecycle of its task.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument as _, Span, error};
+use tracing::error;
+use weida_bridge::TaskScope;
 use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::adapter::{
-    AnyComponent, AnySpec, ClientSession, ComponentContext, ComponentError, Incident,
-    PreparedReload, Reload, Task,
-};
-use weida_bridge::config::Bind;
+use weida_bridge::adapter::{AnyComponent, AnySpec, ComponentError, Task};
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{BoxFuture, RouteId, TaskScope};
 
 use crate::monitor::ComponentEntry;
 
@@ -46,14 +41,6 @@ pub(super) struct TaskLifetime {
 }
 
 impl TaskLifetime {
-    /// Returns the state of a component that has failed before its task was spawned.
-    pub(super) fn failed() -> Self {
-        let lifetime = Self::default();
-        lifetime.failed_to_open.store(true, Ordering::Relaxed);
-        lifetime.ended.cancel();
-        lifetime
-    }
-
     pub(super) fn has_ended(&self) -> bool {
         self.ended.is_cancelled()
     }
@@ -84,7 +71,6 @@ impl RunningComponent {
         predecessor: Option<TaskLifetime>,
         scope: &mut TaskScope,
         failed: CancellationToken,
-        span: Span,
     ) {
         self.lifetime.stop = scope.token().child_token();
         let (lifetime, name) = (self.lifetime.clone(), self.spec.name().to_owned());
@@ -114,7 +100,7 @@ impl RunningComponent {
                 failed.cancel();
             }
         };
-        scope.spawn(run.instrument(span));
+        scope.spawn(run);
     }
 
     pub(super) fn entry(&self) -> ComponentEntry {
@@ -125,53 +111,6 @@ impl RunningComponent {
             status: self.status.clone(),
         }
     }
-}
-
-/// The handle of a component that could not be built.
-pub(super) struct Unbuilt;
-
-impl AnyComponent for Unbuilt {
-    fn plan_reload(&self, _: &AnySpec, _: &AnySpec, _: &mut HashSet<RouteId>) -> Reload {
-        Reload::Restart
-    }
-
-    fn prepare_reload<'a>(
-        &'a self,
-        _: &'a AnySpec,
-        _: &'a AnySpec,
-        _: &'a mut HashSet<RouteId>,
-        _: ComponentContext,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn removed(&self, _: bool) {}
-
-    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
-        Vec::new()
-    }
-
-    fn sessions(&self) -> Vec<ClientSession> {
-        Vec::new()
-    }
-
-    fn subscriptions(&self, _: u64) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn end_session(&self, _: u64, _: bool) -> bool {
-        false
-    }
-
-    fn is_persisting(&self) -> bool {
-        true
-    }
-
-    fn incidents(&self) -> Vec<Incident> {
-        Vec::new()
-    }
-
-    fn refresh_metrics(&self) {}
 }
 
 pub(super) fn log_failure_to_open(name: &str, error: &ComponentError) {

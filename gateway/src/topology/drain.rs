@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::TaskScope;
-use weida_bridge::adapter::DrainPhases;
+use weida_bridge::adapter::{DrainPhases, RoleKind};
 
 use super::Topology;
 use crate::monitor::GatewayState;
@@ -61,18 +61,6 @@ impl DrainReport {
     pub const fn is_complete(&self) -> bool {
         self.lost == 0 && self.tasks_aborted == 0
     }
-
-    /// Adds the counts of another topology.
-    pub(crate) const fn add(&mut self, other: Self) {
-        self.delivered += other.delivered;
-        self.settled += other.settled;
-        self.spooled += other.spooled;
-        self.requeued += other.requeued;
-        self.dropped += other.dropped;
-        self.unsettled += other.unsettled;
-        self.lost += other.lost;
-        self.tasks_aborted += other.tasks_aborted;
-    }
 }
 
 impl fmt::Display for DrainReport {
@@ -94,9 +82,6 @@ pub(crate) struct Shutdown {
     background: TaskScope,
     /// The routes that a reload has removed and that still have messages.
     removed_routes: Vec<Arc<RouteHandle>>,
-    /// The routes whose messages this shard forwards to shard 0.
-    #[cfg(feature = "cluster")]
-    forwarded_routes: Vec<Arc<RouteHandle>>,
     close_routes: CancellationToken,
 }
 
@@ -111,8 +96,6 @@ impl Topology {
             components: self.components,
             background: self.background,
             removed_routes: self.routes.draining(),
-            #[cfg(feature = "cluster")]
-            forwarded_routes: Vec::new(),
             close_routes: self.routes.close.clone(),
         }
     }
@@ -158,11 +141,14 @@ impl Shutdown {
         .await;
 
         self.components.token().cancel();
-        if state.shard_count() == 1 && state.cluster().is_some() {
+        if state.cluster().is_some() {
             // The standby waits for this drain, and the listener would wait until its deadline for
             // publishes that a paused route never admits. Their clients send them again.
             for route in &non_weida_routes {
-                if route.config().is_from_sharded_listener() && route.engine().unfinished() == 0 {
+                let from = route.config().from.as_ref();
+                let is_from_listener =
+                    from.is_some_and(|from| from.adapter.role == RoleKind::Listener);
+                if is_from_listener && route.engine().unfinished() == 0 {
                     route.engine().close();
                 }
             }
@@ -197,22 +183,15 @@ impl Shutdown {
             .finish_by(deadline.max(now) + CLOSE_TIME)
             .await;
 
-        #[cfg(feature = "cluster")]
-        let unforwarded = self.forwarded_routes.iter().fold(0, |sum, route| {
-            route.engine().close();
-            sum + route.engine().lost_unforwarded()
-        });
-        #[cfg(not(feature = "cluster"))]
-        let unforwarded = 0;
         let totals = state.totals();
         DrainReport {
             delivered: totals.delivered,
             settled: totals.delivered + totals.not_forwarded,
             spooled: totals.spooled,
             requeued: totals.requeued.saturating_sub(before_close.requeued),
-            dropped: totals.dropped + unforwarded,
+            dropped: totals.dropped,
             unsettled: before_close.unsettled,
-            lost: totals.dropped.saturating_sub(before_close.dropped) + unforwarded,
+            lost: totals.dropped.saturating_sub(before_close.dropped),
             tasks_aborted,
             took: start.elapsed(),
         }
@@ -258,8 +237,6 @@ mod tests {
             components,
             background: scope(),
             removed_routes: Vec::new(),
-            #[cfg(feature = "cluster")]
-            forwarded_routes: Vec::new(),
             close_routes: CancellationToken::new(),
         }
     }

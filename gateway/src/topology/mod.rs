@@ -30,7 +30,6 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use tracing::{Span, error_span};
 use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
 use weida_login::Credentials;
@@ -96,15 +95,6 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
     one.adapter.role == other.adapter.role && one.name() == other.name()
 }
 
-/// Returns the credentials that a topology loads. Several shards share those of their front end.
-fn own_credentials(routes: &RouteRegistry) -> Option<Arc<Credentials>> {
-    routes
-        .persistence()
-        .filter(|_| false)
-        .is_none()
-        .then(|| routes.process().shared())
-}
-
 /// Keeps the keys of token issuers up to date, and disconnects clients whose login is no longer
 /// valid.
 async fn revoke_logins(process: Arc<Process>, stop: CancellationToken) {
@@ -129,9 +119,8 @@ impl Topology {
         let rejections = Arc::<GatewayState>::downgrade(&state);
         let routes = RouteRegistry::new(config, cx.process, rejections, cx.persistence, cx.tracer);
         state.set_registry(&routes);
-        if let Some(credentials) = own_credentials(&routes) {
-            routes.process().security.set_authenticator(credentials);
-        }
+        let credentials = routes.process().shared::<Credentials>();
+        routes.process().security.set_authenticator(credentials);
         let scope = || {
             TaskScope::new(
                 &CancellationToken::new(),
@@ -189,18 +178,13 @@ impl Topology {
         // There is no await from here until the replaced components are signalled to stop, so that
         // they do not serve the new routes under their old ACLs.
         let process = Arc::clone(self.routes.process());
-        let has_credentials = credentials.is_some();
-        if let Some(credentials) = credentials {
-            process.shared::<Credentials>().commit(credentials);
-            process.security.set_limits(&config.settings.limits);
-        }
-        let (background, stop) = (&mut self.background, self.components.token());
-        let draining = self.routes.activate(&config, routes, background);
+        process.shared::<Credentials>().commit(credentials);
+        process.security.set_limits(&config.settings.limits);
+        let draining = self.routes.activate(&config, routes, &mut self.background);
         self.stop_replaced(&config, &components, &draining);
         sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
 
         join_all(updates.into_iter().map(|update| update.commit())).await;
-        let span = Span::none();
         for (index, task) in tasks {
             let component = &mut components[index];
             let mut stopping = self.stopping.iter();
@@ -210,11 +194,10 @@ impl Topology {
                 true => &mut self.background,
                 false => &mut self.components,
             };
-            component.start(task, predecessor, scope, self.failed.clone(), span.clone());
+            component.start(task, predecessor, scope, self.failed.clone());
         }
 
         match self.active.config {
-            _ if !has_credentials => {}
             Some(_) => process.security.recheck(),
             None => self.spawn_until_drain(|stop| revoke_logins(process, stop)),
         }

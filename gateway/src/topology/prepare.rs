@@ -16,11 +16,11 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_bridge::metrics::MetricsScope;
-use weida_login::PreparedCredentials;
+use weida_login::{Credentials, PreparedCredentials};
 
-use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
+use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};
 use super::sockets::{ListenerSockets, check_unix_paths};
-use super::{Generation, has_same_name, own_credentials};
+use super::{Generation, has_same_name};
 use crate::config::{CANNOT_APPLY_CODE, Config};
 use crate::route::registry::{RouteRegistry, RouteSet};
 use crate::storage::addresses::BrokerAddresses;
@@ -41,8 +41,7 @@ pub struct PreparedTopology {
     pub(super) updates: Vec<Box<dyn PreparedReload>>,
     /// The tasks of the components that must be started, each with its index in `components`.
     pub(super) tasks: Vec<(usize, Task)>,
-    /// `None` for one of several shards, which uses the front end's.
-    pub(super) credentials: Option<PreparedCredentials>,
+    pub(super) credentials: PreparedCredentials,
     pub(super) sockets: Arc<ListenerSockets>,
 }
 
@@ -95,38 +94,6 @@ impl ReloadPlanner {
                 return Err(error);
             };
             log_failure_to_open(retried.swap_remove(index).name(), &error.error);
-        }
-    }
-
-    /// Like [`prepare`](Self::prepare) at startup, but leaves a component that cannot be built out
-    /// of service, like one that has failed to open.
-    pub(crate) fn prepare_available(
-        mut self,
-        config: &Arc<Config>,
-    ) -> Result<PreparedTopology, PrepareError> {
-        loop {
-            let spec = match self.prepare(config) {
-                Err(PrepareError {
-                    component: Some(spec),
-                    ..
-                }) => *spec,
-                result => return result,
-            };
-            // `prepare` logs the error of a failed component instead of returning it.
-            let (metrics, status) = self.new_metrics(&spec);
-            let mut components = self.active.components.clone();
-            components.push(RunningComponent {
-                spec,
-                handle: Arc::new(Unbuilt),
-                metrics,
-                status,
-                lifetime: TaskLifetime::failed(),
-            });
-            self.active = Arc::new(Generation {
-                components,
-                sockets: Arc::clone(&self.active.sockets),
-                config: None,
-            });
         }
     }
 
@@ -186,8 +153,7 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
-        let credentials = own_credentials(&self.routes);
-        let credentials = credentials.map(|credentials| credentials.prepare(&config.credentials));
+        let credentials = self.routes.process().shared::<Credentials>();
         let mut prepared = PreparedTopology {
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &rebuilt_routes),
@@ -195,7 +161,7 @@ impl ReloadPlanner {
             updates: Vec::new(),
             tasks: Vec::new(),
             credentials: credentials
-                .transpose()
+                .prepare(&config.credentials)
                 .map_err(PrepareError::without_component)?,
             sockets: Arc::new(ListenerSockets::successor_of(&self.active.sockets)),
         };
@@ -308,20 +274,6 @@ impl PreparedTopology {
             self.tasks.push((index, task));
         }
         Ok(())
-    }
-
-    /// Like [`open`](Self::open), but leaves a component that cannot open out of service.
-    pub(crate) async fn open_available(&mut self) {
-        for (index, task) in std::mem::take(&mut self.tasks) {
-            match task.open().await {
-                Ok(task) => self.tasks.push((index, task)),
-                Err(error) => {
-                    let component = &mut self.components[index];
-                    log_failure_to_open(component.spec.name(), &error);
-                    component.lifetime = TaskLifetime::failed();
-                }
-            }
-        }
     }
 }
 

@@ -16,7 +16,6 @@ mod guarantees;
 mod loading;
 mod nats;
 mod pairs;
-mod placement;
 mod queues;
 mod reference;
 mod reference_pages;

@@ -10,7 +10,7 @@ use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::source_state::default_name;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_bridge::config::{
     BrokerConfig, Count, Diagnostics, MIB, OneOrMany, SECOND, Time, format_size,
@@ -106,13 +106,10 @@ impl Adapter for Amqp091Broker {
                 .arguments
                 .keys()
                 .any(|key| key.starts_with("x-stream-"));
-        caps.parallel = match is_stream {
-            true => Support::No("each reader of a stream queue receives every message"),
-            false => Support::Yes,
-        };
+        caps.readers_compete = !is_stream;
         if let Some(queue) = &source.declare {
             if queue.exclusive || queue.auto_delete {
-                caps.parallel = Support::No("a temporary queue belongs to one connection");
+                caps.readers_compete = false;
                 caps.is_temporary = source.exchange.is_some();
                 let detail = "the broker deletes the queue and its messages when the gateway \
                               disconnects";
@@ -156,10 +153,6 @@ impl Adapter for Amqp091Broker {
                 false => Unroutable::DeadLetter,
             },
             namespace: Some(exchange.into()),
-            parallel: match sink.reply_queue {
-                Some(_) => Support::No("`reply_queue` needs a single reader"),
-                None => Support::Yes,
-            },
             losses,
             ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         }

@@ -193,12 +193,8 @@ pub struct SourceCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
-    /// Whether every shard of a cluster can run this source, and receives a share of the messages.
-    /// A [sharded](super::Adapter::SHARDED) listener always can.
-    pub parallel: Support,
-    /// Whether the broker gives all messages of a key to one reader, so that they keep their order
-    /// when several shards read the source.
-    pub is_partitioned: bool,
+    /// Whether the broker divides the messages among all readers that name this source.
+    pub readers_compete: bool,
     /// The ways in which the source can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -229,7 +225,6 @@ impl SourceCaps {
             has_user_names: false,
             ordering_unit: "topic",
             out_of_order_reason: None,
-            is_partitioned: false,
             buffer: (4096, 16 << 20),
             namespace: None,
             namespace_header: None,
@@ -238,7 +233,7 @@ impl SourceCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
-            parallel: Support::No("the source exists only once"),
+            readers_compete: false,
             losses: Vec::new(),
         }
     }
@@ -319,9 +314,6 @@ pub struct SinkCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
-    /// Whether every shard of a cluster can run this sink, all with the same gateway ID. A
-    /// [sharded](super::Adapter::SHARDED) listener always can, except for requests.
-    pub parallel: Support,
     /// The ways in which the sink can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -360,7 +352,6 @@ impl SinkCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
-            parallel: Support::No("the destination exists only once"),
             losses: Vec::new(),
         }
     }

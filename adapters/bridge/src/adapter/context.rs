@@ -64,17 +64,13 @@ impl SocketPool for () {
     }
 }
 
-/// State that all components of a gateway share for the lifetime of the process. In a cluster, each
-/// shard has its own.
+/// State that all components of a gateway share for the lifetime of the process.
 #[derive(Default)]
 pub struct Process {
     /// The ID that marks this gateway's messages and names its sessions at brokers.
     pub gateway_id: GatewayId,
     /// The store, if it is durable.
     pub store: Option<Arc<dyn Store>>,
-    /// The place in the cluster, if that has several shards.
-    #[cfg(feature = "cluster")]
-    pub cluster: Option<crate::cluster::ClusterContext>,
     /// The memory pressure.
     pub pressure: Pressure,
     /// The logins, bans and revocation of all listeners.

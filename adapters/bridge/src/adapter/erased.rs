@@ -40,8 +40,6 @@ pub struct AdapterInfo {
     pub quiet_crates: &'static [&'static str],
     /// [`Adapter::SHARED`].
     pub shared: bool,
-    /// [`Adapter::SHARDED`].
-    pub sharded: bool,
     /// [`Adapter::END_KEY`].
     pub end_key: Option<&'static str>,
     /// [`Adapter::ACL_KEYS`].
@@ -78,7 +76,6 @@ impl AnyAdapter {
             system: A::SYSTEM,
             quiet_crates: A::QUIET_CRATES,
             shared: A::SHARED,
-            sharded: A::SHARDED,
             end_key: A::END_KEY,
             acl_keys: A::ACL_KEYS,
             watched: A::WATCHED,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{ANY_SEQUENCE, LogError, ReplicatedLog};
+use super::{LogError, ReplicatedLog};
 use crate::BoxFuture;
 
 /// A log in memory that never fails.
@@ -19,18 +19,11 @@ struct Records {
     last: u64,
 }
 
-impl MemoryLog {
-    /// Forgets all records and their numbers, like a stream that was deleted.
-    pub fn wipe(&self) {
-        *self.0.lock() = Records::default();
-    }
-}
-
 impl ReplicatedLog for MemoryLog {
     fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
         Box::pin(async move {
             let records = &mut *self.0.lock();
-            let fits = sequence == ANY_SEQUENCE || sequence == records.last + 1;
+            let fits = sequence == records.last + 1;
             if fits {
                 records.last += 1;
                 records.by_number.insert(records.last, record);

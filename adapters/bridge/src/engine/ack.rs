@@ -1,7 +1,5 @@
 //! The acknowledgements that a route returns to its source.
 
-use serde::{Deserialize, Serialize};
-
 use crate::message::outcome::Outcome;
 
 /// A number that a source chooses to identify a message until it is acknowledged.
@@ -19,7 +17,7 @@ pub struct Ack {
 }
 
 /// The action that a source takes for a message that its route has finished with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckAction {
     /// Acknowledge the message. It was delivered, stored, dead-lettered, or removed by a configured
     /// rule.

@@ -67,9 +67,6 @@ pub struct RouteSettings {
     pub report: Option<ReportSettings>,
     /// Whether every outcome is reported to the source without a retry, for tests of adapters.
     pub pass_through: bool,
-    /// Whether the route runs on another shard, to which a `ForwardHandle`
-    /// passes the messages. This never changes for an engine, which then has no store or filter.
-    pub forwards: bool,
 }
 
 impl Default for RouteSettings {
@@ -99,7 +96,6 @@ impl Default for RouteSettings {
             dedup: None,
             report: None,
             pass_through: false,
-            forwards: false,
         }
     }
 }

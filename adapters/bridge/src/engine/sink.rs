@@ -4,7 +4,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::{ConnectionState, End, RouteEnds};
@@ -12,7 +11,7 @@ use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DeliveryId {
     pub(crate) serial: u64,
     pub(crate) index: usize,

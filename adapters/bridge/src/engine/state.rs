@@ -18,8 +18,6 @@ mod admit;
 mod complete;
 mod dispatch;
 mod evidence;
-#[cfg(feature = "cluster")]
-mod forward;
 mod isolate;
 mod keys;
 mod order;
@@ -118,9 +116,6 @@ pub(crate) struct RouteCore {
     /// Requests that were admitted and have not finished.
     open_requests: usize,
     request_bytes: usize,
-    /// The items other than messages that a forwarding engine has yet to send.
-    #[cfg(feature = "cluster")]
-    notices: Vec<super::ForwardedItem>,
 
     /// The entries in [`State::DeadLettering`], by sequence number.
     dead_letters: BTreeMap<u64, PendingDeadLetter>,
@@ -275,12 +270,6 @@ struct Entry {
     clock: Duration,
     deadline: Option<Instant>,
     span: Option<Box<dyn Span>>,
-    /// In a forwarding engine, the outcome that the source's adapter has decided.
-    #[cfg(feature = "cluster")]
-    verdict: Option<Box<(Outcome, Reason)>>,
-    /// In a forwarding engine, whether the message comes from a replay source.
-    #[cfg(feature = "cluster")]
-    is_replay: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -365,8 +354,6 @@ impl RouteCore {
             after_poison: false,
             open_requests: 0,
             request_bytes: 0,
-            #[cfg(feature = "cluster")]
-            notices: Vec::new(),
             dead_letters: BTreeMap::new(),
             dead_letters_retry_at: None,
             spool: Spool::new(spool, now),
@@ -414,11 +401,9 @@ impl RouteCore {
         self.epoch = epoch;
         self.reset_evidence();
         self.phase = Phase::Running;
-        if !self.settings.forwards {
-            // To keep the order, the new sink waits for the outcomes of the old one.
-            self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
-            self.set_sink(sink, now);
-        }
+        // To keep the order, the new sink waits for the outcomes of the old one.
+        self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
+        self.set_sink(sink, now);
         self.retry_now(now);
         self.notify_all();
     }
@@ -635,10 +620,6 @@ impl RouteCore {
             clock: self.clock.elapsed,
             deadline,
             span: message.span,
-            #[cfg(feature = "cluster")]
-            verdict: None,
-            #[cfg(feature = "cluster")]
-            is_replay: false,
         })
     }
 

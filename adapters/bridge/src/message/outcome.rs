@@ -1,12 +1,8 @@
 //! The outcome of a delivery, and the acknowledgement levels that it can reach.
-//!
-//! The shards of a cluster exchange these types in a format without names, so new variants must go
-//! at the end of their enum.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use weida_core::PeerIdentity;
 
 use crate::message::headers::Headers;
@@ -18,7 +14,7 @@ use self::replies::MoreReplies;
 use self::request_failure::RequestFailure;
 
 /// The result of delivering one message.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
     /// The peer's transport has received every byte.
     Receipt,
@@ -106,7 +102,7 @@ impl Outcome {
 }
 
 /// The reply to a request.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct Reply {
     /// The payload.
     pub payload: Bytes,
@@ -119,19 +115,15 @@ pub struct Reply {
     pub failure: Option<RequestFailure>,
     /// The replies that follow this one. See
     /// [`Envelope::accepts_several_replies`](crate::Envelope::accepts_several_replies).
-    #[serde(skip)]
     pub more: MoreReplies,
     /// The level that the responder reported for the request.
     pub achieved: Option<Level>,
     /// The authenticated weida peer that replied. `None` for other protocols.
-    #[serde(skip)]
     pub peer: Option<PeerIdentity>,
-    /// The text form of `peer` for a reply that another shard has received.
-    pub forwarded_peer_id: Option<Box<str>>,
 }
 
 /// An acknowledgement level, ordered from weakest to strongest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Level {
     /// The message was passed to the transport, or to the queues of a fan-out.
     Sent,
@@ -160,7 +152,7 @@ impl Level {
 }
 
 /// The reason why a message was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Refusal {
     /// The destination's application or policy rejected it.
     Rejected,
@@ -203,7 +195,6 @@ macro_rules! drop_causes {
     ($($(#[$doc:meta])* $variant:ident = $label:literal),+ $(,)?) => {
         /// The reason why a message was dropped or dead-lettered.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        #[derive(Serialize, Deserialize)]
         pub enum DropCause {
             $($(#[$doc])* $variant),+
         }

@@ -15,7 +15,7 @@ use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::status::NOT_CONNECTED;
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support, Task,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
 use weida_bridge::{Level, TaskScope, report};
@@ -93,7 +93,6 @@ impl Adapter for HttpBroker {
             ),
             attempt_timeout: UNRESPONSIVE_AFTER,
             initial_status: Some("the server was not reached yet"),
-            parallel: Support::Yes,
             ..SinkCaps::new(&PATHS)
         }
     }

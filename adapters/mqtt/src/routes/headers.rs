@@ -255,8 +255,6 @@ pub(super) fn from_reply(reply: &Reply) -> MessageProperties {
     }
     if let Some(peer) = &reply.peer {
         builder.push(PEER, peer.to_string());
-    } else if let Some(peer) = &reply.forwarded_peer_id {
-        builder.push(PEER, &**peer);
     }
     if builder.omitted > 0 {
         debug!(

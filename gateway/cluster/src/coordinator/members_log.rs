@@ -10,12 +10,11 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use weida_bridge::adapter::members::GatewayPhase;
-use weida_bridge::cluster::{LogError, PRIMARY_SHARD};
+use weida_bridge::cluster::LogError;
 
 use super::Shared;
 use crate::announcement::Announcement;
-use crate::checkpoint::last_profile;
-use crate::{ClusterError, PAUSE, SHARDS_SETTING};
+use crate::{ClusterError, PAUSE};
 
 /// The number of records that a purge keeps, and the number of records between two purges.
 const KEPT_RECORDS: u64 = 128;
@@ -43,13 +42,12 @@ impl Cursor {
 
 impl Shared {
     /// Reads and appends announcements until it has announced that this gateway has left.
-    pub(crate) async fn announce(&self) -> Result<(), ClusterError> {
+    pub(super) async fn announce(&self) -> Result<(), ClusterError> {
         let mut rng = StdRng::seed_from_u64(self.roster.lock().own.id);
         let mut cursor = Cursor::default();
         loop {
             let step = async {
                 self.read_announcements(&mut cursor).await?;
-                self.check_shard_count().await?;
                 self.append_announcement(&mut cursor).await
             };
             match step.await {
@@ -92,23 +90,6 @@ impl Shared {
                 self.roster.lock().skipped_records();
             }
         }
-        Ok(())
-    }
-
-    /// Compares the number of shards with that of the last owner of shard 0, unless an announcement
-    /// has confirmed it. This precedes the first announcement, so none has a wrong number.
-    async fn check_shard_count(&self) -> Result<(), ClusterError> {
-        if self.roster.lock().has_confirmed_settings {
-            return Ok(());
-        }
-        let log = self.coordinator.storage.log(PRIMARY_SHARD)?;
-        let last = last_profile(&*log, &log.bounds().await?).await?;
-        let stored = last.and_then(|(_, last)| last.settings.get(SHARDS_SETTING)?.parse().ok());
-        let ours = self.coordinator.shards;
-        if let Some(theirs) = stored.filter(|theirs| *theirs != ours) {
-            return Err(ClusterError::ShardCount { ours, theirs });
-        }
-        self.roster.lock().has_confirmed_settings = true;
         Ok(())
     }
 

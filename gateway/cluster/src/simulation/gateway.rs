@@ -1,19 +1,19 @@
-//! A model gateway, which writes numbered rows to each shard that it owns and checks the others'.
+//! A model gateway, which writes numbered rows while it is active and checks the earlier ones.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng as _;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::BoxFuture;
 use weida_bridge::store::Batch;
 
-use super::{LEASE, MEMBERS, Site, WINDOW, check_rows, key, value};
-use crate::{ClusterError, ClusterStatus, Coordinator, OwnedShard};
+use super::{LEASE, MEMBERS, STORE, Site, WINDOW, check_rows, key, value};
+use crate::{ClusterError, ClusterStatus, Coordinator, Ownership};
 
 /// A running gateway. Like a real one, it starts again when it has been fenced.
 pub(super) struct Gateway {
@@ -23,12 +23,12 @@ pub(super) struct Gateway {
     pub(super) status: watch::Receiver<ClusterStatus>,
 }
 
-/// Marks a shard as served until it is dropped.
-struct Serving(Site, usize);
+/// Marks a gateway as serving until it is dropped.
+struct Serving(Site);
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        let serving = &mut self.0.world.lock().shards[self.1].serving;
+        let serving = &mut self.0.world.lock().history.serving;
         serving.remove(&self.0.gateway);
     }
 }
@@ -37,15 +37,15 @@ impl Drop for Gateway {
     fn drop(&mut self) {
         let (world, index) = (&mut *self.site.world.lock(), self.site.gateway);
         world.running.remove(&index);
-        world.disks[index].clone_from(&self.status.borrow().checkpoints);
+        world.disks[index] = self.status.borrow().checkpoints;
     }
 }
 
 impl Gateway {
-    pub(super) fn start(site: &Site, shards: usize, setting: &'static str) -> Self {
+    pub(super) fn start(site: &Site, setting: &'static str) -> Self {
         site.world.lock().running.insert(site.gateway);
         let (sender, status) = watch::channel(ClusterStatus {
-            checkpoints: site.world.lock().disks[site.gateway].clone(),
+            checkpoints: site.world.lock().disks[site.gateway],
             ..ClusterStatus::default()
         });
         let (mut task, leave) = (JoinSet::new(), CancellationToken::new());
@@ -54,11 +54,11 @@ impl Gateway {
             loop {
                 let coordinator = Coordinator {
                     members_log: own_site.log(MEMBERS),
-                    storage: Arc::new(own_site.clone()),
-                    links: Arc::new(own_site.clone()),
+                    store_log: own_site.log(STORE),
+                    copy: Arc::new(own_site.clone()),
+                    probe: Arc::new(own_site.clone()),
                     notes: watch::channel(own_site.gateway.into()).1,
                     profile: own_site.profile(setting),
-                    shards,
                     lease: LEASE,
                     log_slack: 10_000,
                     status: sender.clone(),
@@ -115,33 +115,32 @@ async fn run(
     coordinator: Coordinator,
     leave: CancellationToken,
 ) -> Result<(), ClusterError> {
-    let (sender, mut owned) = mpsc::channel(1);
+    let (sender, takeover) = oneshot::channel();
     let id = site.world.lock().rng.random();
-    let mut running = Box::pin(coordinator.run_as(id, |task| pausable(site, task), sender, leave));
-    let mut writers = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            Some(ended) = writers.join_next() => Result::expect(ended, "a writer has panicked"),
-            result = &mut running => return result,
-            Some(shard) = owned.recv() => {
-                writers.spawn(pausable(site, serve(site.clone(), shard)));
-            }
-        }
+    let running = Box::pin(coordinator.run_as(id, sender, leave.clone()));
+    let mut writer = JoinSet::new();
+    writer.spawn(pausable(site, serve(site.clone(), takeover, leave)));
+    tokio::select! {
+        biased;
+        Some(Err(error)) = writer.join_next() => panic!("the writer has failed: {error}"),
+        result = running => result,
     }
 }
 
-/// Writes numbered rows until the shard is handed over or lost.
-async fn serve(site: Site, shard: OwnedShard) {
-    let (index, epoch) = (shard.index, shard.epoch);
-    // A gateway that was paused may have lost the shard already.
-    if shard.store.stats().await.is_err() {
+/// Writes numbered rows from the takeover until the gateway leaves or is fenced.
+async fn serve(site: Site, takeover: oneshot::Receiver<Ownership>, leave: CancellationToken) {
+    let Ok(ownership) = takeover.await else {
+        return;
+    };
+    let epoch = ownership.epoch;
+    // A gateway that was paused may have been replaced already.
+    if ownership.store.stats().await.is_err() {
         return;
     }
-    let last = check_rows(&*shard.store).await;
+    let last = check_rows(&*ownership.store).await;
     let _serving = {
         let world = &mut *site.world.lock();
-        let history = &mut world.shards[index];
+        let history = &mut world.history;
         assert!(
             last >= history.acknowledged.0,
             "an acknowledged row is lost"
@@ -151,23 +150,23 @@ async fn serve(site: Site, shard: OwnedShard) {
         assert!(is_alone, "two gateways serve at once");
         history.serving.insert(site.gateway);
         history.takeovers += 1;
-        Serving(site.clone(), index)
+        Serving(site.clone())
     };
     for number in last + 1.. {
         let oldest = key(number.saturating_sub(WINDOW));
         let batch = Batch::new().put(key(number), value(number)).delete(oldest);
-        if shard.store.batch(batch).await.is_err() {
+        if ownership.store.batch(batch).await.is_err() {
             break;
         }
         {
-            let acknowledged = &mut site.world.lock().shards[index].acknowledged;
+            let acknowledged = &mut site.world.lock().history.acknowledged;
             // A paused owner may learn late of a write that its successor has already seen.
             let is_late = epoch < acknowledged.1;
             assert_eq!(number <= acknowledged.0, is_late, "two owners");
             *acknowledged = (number, epoch).max(*acknowledged);
         }
         let pause = sleep(Duration::from_millis(700));
-        if shard.hand_over.run_until_cancelled(pause).await.is_none() {
+        if leave.run_until_cancelled(pause).await.is_none() {
             break;
         }
     }

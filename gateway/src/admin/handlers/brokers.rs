@@ -17,9 +17,6 @@ use crate::monitor::{BrokerSnapshot, GatewayState, LastError};
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct BrokerInfo {
     name: String,
-    /// The shard, in a cluster with several.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    shard: Option<usize>,
     protocol: String,
     /// Protocol version of the current connection.
     version: Option<String>,
@@ -44,7 +41,6 @@ impl BrokerInfo {
     fn new(state: &GatewayState, broker: &BrokerSnapshot, now: Instant) -> Self {
         Self {
             name: broker.name.to_string(),
-            shard: state.shard(),
             protocol: broker.protocol.to_owned(),
             version: broker.version.clone(),
             address: broker.address.clone(),

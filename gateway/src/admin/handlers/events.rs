@@ -70,7 +70,7 @@ pub(in crate::admin) async fn events(
     let last = headers
         .get("last-event-id")
         .and_then(|value| value.to_str().ok()?.parse().ok());
-    // A higher ID is from before a restart, or from the shard's previous owner.
+    // A higher ID is from before a restart, or from another gateway of a cluster.
     let last_id = last.unwrap_or(u64::MAX).min(state.events().newest());
     Sse::new(stream(state, newest_id, last_id))
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))

@@ -37,7 +37,7 @@ pub(crate) struct ListenerView {
     name: String,
     protocol: String,
     address: String,
-    /// Number of current sessions, in the selected shard if there are several.
+    /// Number of current sessions.
     sessions: u64,
     /// Connections that this gateway has accepted since startup.
     accepted: u64,
@@ -49,24 +49,20 @@ pub(crate) struct ListenerView {
 
 fn listener_views(state: &GatewayState) -> Vec<ListenerView> {
     state.refresh_metrics();
-    let process = state.process();
-    let process = process.as_deref().unwrap_or(state);
     let view = |bound: BoundAddress| {
         let scope = state.metrics().with_label(label::LISTENER, &*bound.name);
-        // The front end counts connections without the label `shard`.
-        let gateway = process.metrics().with_label(label::LISTENER, &*bound.name);
-        let total = |scope: &MetricsScope, metric| scope.value(metric, &[]).map(to_u64);
+        let total = |metric| scope.value(metric, &[]).map(to_u64);
         ListenerView {
             name: bound.name.to_string(),
             protocol: bound.protocol.to_owned(),
             address: bound.address.to_string(),
-            sessions: total(&scope, &metrics::LISTENER_SESSIONS).unwrap_or(0),
-            accepted: total(&gateway, &metrics::LISTENER_ACCEPTED).unwrap_or(0),
-            refused: rejections(&gateway),
-            certificate_ends: total(&scope, &metrics::TLS_CERTIFICATE_EXPIRY),
+            sessions: total(&metrics::LISTENER_SESSIONS).unwrap_or(0),
+            accepted: total(&metrics::LISTENER_ACCEPTED).unwrap_or(0),
+            refused: rejections(&scope),
+            certificate_ends: total(&metrics::TLS_CERTIFICATE_EXPIRY),
         }
     };
-    state.listener_addresses().into_iter().map(view).collect()
+    state.bound_addresses().into_iter().map(view).collect()
 }
 
 fn rejections(listener: &MetricsScope) -> BTreeMap<String, u64> {

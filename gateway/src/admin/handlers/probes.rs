@@ -9,8 +9,6 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::admin::paging::ApiQuery;
-use crate::admin::shards::ShardQuery;
 use crate::monitor::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
@@ -47,14 +45,11 @@ pub(crate) struct Readiness {
 /// Readiness probe. Returns 200 if the gateway is ready for traffic, otherwise 503 with the
 /// reasons. Requires no token.
 #[utoipa::path(get, path = "/readyz", tag = "probes",
-    params(("verbose" = Option<String>, Query, description = "include the result of every check"),
-        ("shard" = Option<usize>, Query,
-            description = "be ready only while this gateway runs that shard")),
+    params(("verbose" = Option<String>, Query, description = "include the result of every check")),
     responses((status = 200, description = "ready", body = Readiness),
         (status = 503, description = "not ready", body = Readiness)))]
 pub(in crate::admin) async fn readyz(
     State(state): State<Arc<GatewayState>>,
-    ApiQuery(ShardQuery { shard }): ApiQuery<ShardQuery>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let verbose = query.is_some_and(|query| {
@@ -62,10 +57,7 @@ pub(in crate::admin) async fn readyz(
             .split('&')
             .any(|pair| pair == "verbose" || pair.starts_with("verbose="))
     });
-    let checks = match shard {
-        Some(index) => state.shard_readiness_checks(index),
-        None => state.readiness_checks(),
-    };
+    let checks = state.readiness_checks();
     let reasons: Vec<_> = checks
         .iter()
         .filter_map(|(_, problem)| problem.clone())

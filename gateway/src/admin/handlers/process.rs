@@ -58,7 +58,7 @@ pub(crate) struct Status {
     uptime_seconds: u64,
     /// Active alarms.
     alarms: Vec<Alarm>,
-    /// The last 100 alarms of the process and of each shard, newest first.
+    /// The last 100 alarms, newest first.
     recent_alarms: Vec<RaisedAlarm>,
     /// Memory in use, if the operating system reports it.
     memory_bytes: Option<u64>,
@@ -77,7 +77,7 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn new(state: &GatewayState) -> Self {
         let now = Instant::now();
-        let routes = state.gather(|state| state.routes().to_vec());
+        let routes = state.routes();
         let is_degraded = routes
             .iter()
             .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
@@ -92,7 +92,7 @@ impl Status {
         } else {
             "starting"
         };
-        let mut recent_alarms = state.gather(|state| state.monitor().recent_alarms());
+        let mut recent_alarms = state.monitor().recent_alarms();
         recent_alarms.sort_by(|a, b| b.since.cmp(&a.since));
         Self {
             schema: 1,
@@ -103,29 +103,20 @@ impl Status {
             generation: state.reloads().generation(),
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
-            alarms: state.gather(|state| state.monitor().alarms()),
+            alarms: state.monitor().alarms(),
             recent_alarms,
             memory_bytes: resident_bytes(),
             memory_pressure: state.pressure() as u8,
-            store_usage: state.gather(GatewayState::fill_levels),
+            store_usage: state.fill_levels(),
             cluster: state.cluster(),
-            listeners: state
-                .listener_addresses()
-                .iter()
-                .map(BoundView::new)
-                .collect(),
-            brokers: state.gather(broker_infos),
-            routes: state.gather(|state| match (state.shard(), state.shard_count()) {
-                // The front end has no routes, but its configuration has the disabled ones.
-                (None, 2..) => Vec::new(),
-                _ => RouteView::all(state, now),
-            }),
+            listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
+            brokers: broker_infos(state),
+            routes: RouteView::all(state, now),
         }
     }
 }
 
-/// Returns the status of the gateway, its listeners, brokers and routes. With several shards, it
-/// covers those that this gateway runs, or the selected one.
+/// Returns the status of the gateway, its listeners, brokers and routes.
 #[utoipa::path(get, path = "/api/v1/status", tag = "process",
     responses((status = 200, body = Status)))]
 pub(in crate::admin) async fn status(State(state): State<Arc<GatewayState>>) -> Json<Status> {

@@ -28,12 +28,6 @@ pub(crate) struct RouteView {
     pub(crate) name: String,
     /// The ID to which the route's state belongs.
     id: String,
-    /// The shard, in a cluster with several.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    shard: Option<usize>,
-    /// Why the route runs only on shard 0. Absent if it runs on every shard.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    single_shard_reason: Option<&'static str>,
     /// The route's table in the configuration: `from`, `to` and every other key that is set.
     definition: serde_json::Value,
     /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
@@ -134,7 +128,6 @@ impl RouteView {
         let stored = orphans.find(|(id, _)| id == config.route.id.as_str());
         Self {
             reason: stored.map(|(_, text)| text),
-            shard: state.shard(),
             ..Self::from_config(config)
         }
     }
@@ -207,10 +200,6 @@ impl RouteView {
             delivered_per_second: rate.delivered,
             latency_p50_seconds: latency(0.5),
             latency_p99_seconds: latency(0.99),
-            shard: state.shard(),
-            #[cfg(feature = "cluster")]
-            single_shard_reason: (state.shard().and_then(|_| state.config()))
-                .and_then(|config| config.single_shard_reason(route.config())),
             ..Self::from_config(route.config())
         }
     }
@@ -310,13 +299,6 @@ pub(in crate::admin) async fn apply_action(
         return Problem::malformed("missing action: append `:pause`, `:resume` or `:test`")
             .into_response();
     };
-    // A reload may move a route from shard 0 to this shard.
-    if let Some(route) = state.forwarded_route(name)
-        && matches!(action, "pause" | "resume")
-        && let Err(problem) = save_pause(&state, &route, action == "pause").await
-    {
-        return problem.into_response();
-    }
     let route = match find(&state, name) {
         Ok(route) => route,
         Err(unknown) => return unknown.into_response(),
@@ -333,7 +315,7 @@ pub(in crate::admin) async fn apply_action(
 }
 
 /// Stops reading from the route's source. Queued messages are still delivered. The pause survives
-/// a reload, and in a cluster also a restart. Without `shard`, it applies to all shards.
+/// a reload, and in a cluster also a restart.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404), (status = 507)))]
@@ -394,7 +376,7 @@ async fn save_pause(
     };
     let saved = registry.save_pause(route.config(), paused).await;
     saved.map_err(|error| {
-        let detail = format!("the change is active, but only until the shard moves: {error}");
+        let detail = format!("the change is active, but only until a failover: {error}");
         Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved").with_detail(detail)
     })
 }

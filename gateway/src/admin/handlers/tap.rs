@@ -70,7 +70,7 @@ pub(crate) enum TapLine {
     },
     /// The last line. The client can open the tap again unless the gateway is shutting down.
     End {
-        /// `reload`, `lifetime`, `handover` (of the shard) or `shutdown`.
+        /// `reload`, `lifetime` or `shutdown`.
         reason: String,
     },
 }
@@ -155,10 +155,6 @@ impl TapStream {
                         return line;
                     }
                 }
-                // The gateway may exit before the next tick.
-                () = self.state.removed.cancelled() => {
-                    return TapLine::End { reason: "handover".to_owned() };
-                }
                 mut record = self.tap.next(MAX_WAIT) => {
                     explain_wait(&mut record, &self.route);
                     return TapLine::Message(Box::new(record));
@@ -168,10 +164,8 @@ impl TapStream {
     }
 
     fn tick(&mut self, now: Instant) -> Option<TapLine> {
-        // One of several shards moves to another gateway instead.
-        let is_stopping = self.state.shard().is_none() && self.state.is_draining();
         let ends = [
-            (is_stopping, "shutdown"),
+            (self.state.is_draining(), "shutdown"),
             (
                 self.state.reloads().generation() != self.generation,
                 "reload",

@@ -79,7 +79,7 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
         id
     };
     for bound in state
-        .listener_addresses()
+        .bound_addresses()
         .iter()
         .filter(|bound| bound.protocol != "weida")
     {

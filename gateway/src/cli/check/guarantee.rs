@@ -4,8 +4,6 @@ use weida_bridge::adapter::RouteSpec;
 use weida_bridge::engine::Ordering;
 use weida_bridge::{AckOn, DeliveryClass};
 
-#[cfg(feature = "cluster")]
-use crate::config::Config;
 use crate::config::RouteConfig;
 
 /// Describes the delivery guarantee and the ordering of a route.
@@ -43,19 +41,6 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         spec.route.name,
         ordering(config)
     )
-}
-
-/// Continues the description of a route with where it runs, if the cluster has several shards.
-#[cfg(feature = "cluster")]
-pub(super) fn placement(config: &Config, route: &RouteConfig) -> String {
-    match config.single_shard_reason(route) {
-        _ if !config.has_several_shards() => String::new(),
-        Some(reason) => format!("; runs on shard 0 ({reason})"),
-        None if route.source.is_queue && !route.source.is_partitioned => {
-            "; runs on every shard, and order holds only within each".to_owned()
-        }
-        None => "; runs on every shard".to_owned(),
-    }
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {

@@ -1,15 +1,12 @@
-use futures_util::FutureExt as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_bridge::cluster::ServiceListener;
-
+use weida_bridge::adapter::members::GatewayView;
 use weida_testkit::eventually;
 
 use super::*;
 
+const LEASE: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Gateway {
-    network: Arc<ShardNetwork>,
     transport: Transport,
     status: watch::Sender<ClusterStatus>,
     identity: Identity,
@@ -17,131 +14,70 @@ struct Gateway {
 
 impl Gateway {
     async fn start(identity: &Identity) -> Self {
-        let cluster = toml::from_str("name = 'plant'\nbroker = 'log'").unwrap();
         let addresses = ("127.0.0.1:0".parse().unwrap(), "127.0.0.1".parse().unwrap());
-        let (network, (status, observed)) = (ShardNetwork::new(2), watch::channel(<_>::default()));
-        let transport = Transport::start(&cluster, addresses, identity, &network, observed).await;
+        let (status, observed) = watch::channel(ClusterStatus::default());
+        let transport = Transport::start(LEASE, addresses, identity, observed).await;
         Self {
             transport: transport.unwrap(),
-            network,
             status,
             identity: identity.clone(),
         }
     }
 
-    /// Makes `owner` the owner of shard 0.
-    fn set_owner(&self, owner: Option<&Self>) {
-        let gateway = owner.map(|owner| GatewayView {
-            address: Some(owner.transport.address.clone()),
-            shards: vec![0],
+    /// Announces another gateway, and returns the connection to it.
+    async fn add(&self, other: &Self) -> Arc<Peer> {
+        let address = &other.transport.address;
+        let gateway = GatewayView {
+            address: Some(address.clone()),
             ..GatewayView::default()
-        });
-        (self.status).send_modify(|status| status.gateways = Vec::from_iter(gateway));
+        };
+        self.status
+            .send_modify(|status| status.gateways.push(gateway));
+        let peer = || self.transport.peers.peer(address);
+        assert!(eventually(|| peer().is_some(), TIMEOUT).await);
+        peer().unwrap()
     }
 
-    async fn dial(&self, service: &str) -> Option<Channel> {
-        self.transport.dialer.dial(0, service).await
+    async fn connect(&self, other: &Self) {
+        let peer = self.add(other).await;
+        assert!(eventually(|| peer.is_connected(), TIMEOUT).await);
     }
 }
 
-/// Returns a gateway, the owner of its shard 0, and the backlog of a service there.
-async fn pair() -> (Gateway, Gateway, ServiceListener) {
+/// Returns a gateway, and another one that it is connected to.
+async fn pair() -> (Gateway, Gateway) {
     let identity = Identity::generate().unwrap();
     let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
-    client.set_owner(Some(&owner));
-    let service = owner.network.listen(0, "a/service");
-    let is_connected = || {
-        client
-            .transport
-            .dialer
-            .is_connected(&owner.transport.address)
-    };
-    assert!(eventually(is_connected, TIMEOUT).await);
-    (client, owner, service)
+    client.connect(&owner).await;
+    (client, owner)
 }
 
 #[tokio::test]
-async fn connection_outlasts_the_runtime_that_has_dialed_first() {
-    let (client, _owner, mut service) = pair().await;
-    let dialer = Arc::clone(&client.transport.dialer);
-    let dial_once = move || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_all().build().unwrap();
-        runtime.block_on(dialer.dial(0, "a/service")).unwrap()
-    };
-    let mut ours = tokio::task::spawn_blocking(dial_once).await.unwrap();
-    ours.write_u8(7).await.unwrap();
-    let mut theirs = service.recv().await.unwrap();
-    assert_eq!(theirs.read_u8().await.unwrap(), 7);
-}
-
-#[tokio::test]
-async fn channel_delivers_everything_that_was_written_before_its_shutdown() {
-    let (client, owner, mut service) = pair().await;
-    let mut ours = client.network.connect(0, "a/service").await;
-    let mut theirs = service.recv().await.unwrap();
-    assert!(client.dial("another").await.is_none());
-    ours.write_u8(7).await.unwrap();
-    assert_eq!(theirs.read_u8().await.unwrap(), 7);
-
-    let (sent, mut received) = (vec![1; 3 << 16], Vec::new());
-    let write = async {
-        theirs.write_all(&sent).await.unwrap();
-        theirs.shutdown().await.unwrap();
-        drop(theirs);
-        owner.transport.close().await;
-    };
-    tokio::join!(write, ours.read_to_end(&mut received))
-        .1
-        .unwrap();
-    assert_eq!(received.len(), sent.len());
-}
-
-#[tokio::test]
-async fn stalled_channels_do_not_block_others() {
-    let (client, _owner, mut service) = pair().await;
-    let mut stalled = Vec::new();
-    // These exceed the runtime's default limits for streams and for the connection's window.
-    for index in 0..1100 {
-        let mut ours = client.network.connect(0, "a/service").await;
-        if index < 300 {
-            ours.write_all(&[0; 60 << 10]).await.unwrap();
-        }
-        stalled.push((ours, service.recv().await.unwrap()));
-    }
-    let (ours, theirs) = stalled.last_mut().unwrap();
-    ours.write_u8(7).await.unwrap();
-    assert_eq!(theirs.read_u8().await.unwrap(), 7);
-    let overflow = stalled[0].0.write_all(&[0; 8 << 10]);
-    assert!(overflow.now_or_never().is_none());
-}
-
-#[tokio::test]
-async fn channels_end_when_their_gateway_is_no_longer_a_member() {
-    let (client, _owner, mut service) = pair().await;
-    let mut ours = client.network.connect(0, "a/service").await;
-    let _theirs = service.recv().await.unwrap();
-    client.set_owner(None);
-    ours.read_u8().await.unwrap_err();
+async fn connection_is_dropped_when_its_gateway_is_no_longer_a_member() {
+    let (client, owner) = pair().await;
+    let address = &owner.transport.address;
+    let peer = Arc::downgrade(&client.transport.peers.peer(address).unwrap());
+    client.status.send_modify(|status| status.gateways.clear());
+    assert!(eventually(|| peer.strong_count() == 0, TIMEOUT).await);
 }
 
 #[tokio::test]
 async fn port_counts_as_closed_only_after_its_gateway_has_responded() {
-    let (client, owner, service) = pair().await;
-    let (links, address) = (&client.transport.dialer, owner.transport.address.clone());
+    let (client, owner) = pair().await;
+    let probe = &client.transport.peers;
+    let address = owner.transport.address.clone();
     let never_bound = GatewayView {
         address: Some("127.0.0.1:1".into()),
         ..GatewayView::default()
     };
     (client.status).send_modify(|status| status.gateways.push(never_bound));
     for _ in 0..5 {
-        assert!(!links.is_closed(&address) && !links.is_closed("127.0.0.1:1"));
+        assert!(!probe.is_closed(&address) && !probe.is_closed("127.0.0.1:1"));
         sleep(PROBE_TIME / 20).await;
     }
-    drop(service);
     owner.transport.close().await;
-    assert!(eventually(|| links.is_closed(&address), TIMEOUT).await);
-    assert!(!links.is_closed("127.0.0.1:1"));
+    assert!(eventually(|| probe.is_closed(&address), TIMEOUT).await);
+    assert!(!probe.is_closed("127.0.0.1:1"));
 }
 
 /// Returns the first packet that a client without the cluster's key sends.
@@ -180,32 +116,23 @@ async fn unfinished_handshakes_are_limited_and_do_not_keep_a_gateway_out() {
         assert!(sockets.len() < 4 * limit, "there is no limit");
     }
     assert!(sockets.len() >= limit);
-    let _service = owner.network.listen(0, "a/service");
-    client.set_owner(Some(&owner));
-    let channel = client.network.connect(0, "a/service");
-    timeout(TIMEOUT, channel).await.unwrap();
+    client.connect(&owner).await;
 }
 
 #[tokio::test]
 async fn both_ends_must_have_the_key_of_the_cluster() {
-    let (client, owner, mut service) = pair().await;
+    let (client, owner) = pair().await;
     let other_key = Identity::generate().unwrap();
     let stranger = Gateway::start(&other_key).await;
-    let _offered = stranger.network.listen(0, "a/service");
-    client.set_owner(Some(&stranger));
-    let deadline = Instant::now() + 30 * QUIET_TIME;
-    while !client.network.is_unreachable(0) {
-        assert!(Instant::now() < deadline);
-        assert!(client.dial("a/service").await.is_none());
-        sleep(RECONNECT_DELAY).await;
-    }
+    let peer = client.add(&stranger).await;
+    let url = format!("weida://{}/cluster", stranger.transport.address);
+    peer.requester.connect(&url).await.unwrap_err();
 
     let trust = Trust::pin(owner.identity.fingerprint().unwrap());
-    let url = format!("weida://{}/cluster/plant", owner.transport.address);
+    let url = format!("weida://{}/cluster", owner.transport.address);
     let anonymous = ClientTls::new(trust);
     for tls in [anonymous.clone(), anonymous.with_identity(other_key)] {
         let requester = stranger.transport.runtime.requester(tls);
         requester.connect(&url).await.unwrap_err();
     }
-    assert!(service.recv().now_or_never().is_none());
 }

@@ -64,7 +64,7 @@ impl<'a> RouteLoader<'a> {
         let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
         reader.skip(&["name", "from", "to"]);
-        let mut options: RouteOptions = reader.read(out).unwrap_or_default();
+        let options: RouteOptions = reader.read(out).unwrap_or_default();
         reader.finish(out);
         check_options(&options, &section, out);
         let mut from = ends::read(self.scope, &section, "from", End::Source, out);
@@ -103,18 +103,7 @@ impl<'a> RouteLoader<'a> {
         (scope.is_request, scope.source) = (end_uses_requests(sink_exchange), source.as_ref());
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
-        let (from, mut source) = from.zip(source)?;
-        // A client is on one shard, so its messages keep their order. Those of a queue do not.
-        if self.scope.has_several_shards
-            && !from.adapter.sharded
-            && source.parallel.reason().is_none()
-            && section.has("ordering")
-            && options.ordering == Ordering::None
-        {
-            source
-                .out_of_order_reason
-                .get_or_insert("across the shards of a cluster");
-        }
+        let (from, source) = from.zip(source)?;
         // A queue at either end decouples the peers, so such a route is not redundant.
         let has_queue =
             sink.confirms == Level::Stored || source.is_queue && source.can_retain_undeliverable;
@@ -331,7 +320,6 @@ impl<'a> RouteLoader<'a> {
             ordering_key,
             pipeline,
             alternatives: Vec::new(),
-            is_forwarded: false,
         })
     }
 

@@ -48,7 +48,6 @@ pub(super) struct RouteScope<'a> {
     /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
     pub(super) settings: &'a GatewaySettings,
-    pub(super) has_several_shards: bool,
 }
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
@@ -126,8 +125,6 @@ pub struct RouteConfig {
     pub pipeline: Option<Arc<Pipeline>>,
     /// With `otherwise`, the other routes that read the same source.
     pub alternatives: Vec<Self>,
-    /// Whether the route runs on another shard, to which this one only passes messages.
-    pub is_forwarded: bool,
 }
 
 /// The limits of one route's dead-letter queue.
@@ -220,12 +217,6 @@ impl RouteConfig {
     #[must_use]
     pub fn is_from_peer(&self) -> bool {
         self.from.iter().any(|from| from.adapter.end_key.is_some())
-    }
-
-    /// Returns whether the source is a listener whose clients are spread over a cluster's shards.
-    #[must_use]
-    pub fn is_from_sharded_listener(&self) -> bool {
-        self.from.iter().any(|from| from.adapter.sharded)
     }
 
     /// Returns whether the destination is a weida peer.

@@ -74,7 +74,7 @@ fn competes(route: &RouteConfig, other: &RouteConfig) -> bool {
             .any(is_named);
     let queue = from.section.text("queue").filter(|_| route.source.is_queue);
     let has_same_queue = queue.is_some() && queue == other.section.text("queue");
-    route.source.parallel.is_yes()
+    route.source.readers_compete
         && from.section.has("broker")
         && !has_own_queue
         && (has_same_queue || from.section.to_json() == other.section.to_json())

@@ -63,8 +63,7 @@ pub struct RouteOptions {
     /// counts as filtered, or is dead-lettered if it matches no binding of an exchange.
     pub on_unroutable: Option<Unroutable>,
     /// The scope within which messages stay in order, even if the destination does not preserve
-    /// order. In a cluster with several shards, an explicit `none` lets every shard read from a
-    /// source queue, which gives up the order of its messages.
+    /// order.
     pub ordering: Ordering,
     /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
     /// key stay in order. The default is the message group if the source has one, or the topic.

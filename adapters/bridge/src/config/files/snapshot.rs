@@ -16,8 +16,8 @@ thread_local! {
 
 /// The contents of the files that a configuration refers to. Clones share their state.
 ///
-/// A gateway in a cluster builds components long after it has validated their files, when a shard
-/// moves to it or when it joins again. The files on disk may hold a refused edit by then.
+/// A gateway in a cluster builds components long after it has validated their files, when it
+/// takes over or joins again. The files on disk may hold a refused edit by then.
 #[derive(Clone, Default)]
 pub struct FileSnapshot(Arc<Mutex<BTreeMap<PathBuf, Arc<SavedFile>>>>);
 

@@ -42,10 +42,6 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources[id].options = options;
-        #[cfg(feature = "cluster")]
-        if self.settings.forwards {
-            self.forward_options(id);
-        }
         self.admit_with_priority(id, now);
     }
 
@@ -118,10 +114,6 @@ impl RouteCore {
         self.last_input = Some(now);
         self.counters.receive_many(messages, bytes);
         self.counters.finish_many(messages, bytes, outcome);
-        #[cfg(feature = "cluster")]
-        if self.settings.forwards {
-            self.forward_count(messages, bytes, outcome);
-        }
     }
 
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
@@ -299,10 +291,6 @@ impl RouteCore {
         if self.spool_locks > 0 {
             return Admission::Wait;
         }
-        #[cfg(feature = "cluster")]
-        if self.settings.forwards {
-            return self.forward_admission(options, message.size + ENTRY_OVERHEAD, now);
-        }
         let can_spill = self.spool.exists;
         let source_spools = options.spool_when_slow && self.settings.can_spool && can_spill;
         let is_held = self.paused || self.halted || self.are_dead_letters_full();
@@ -372,10 +360,6 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
-        #[cfg(feature = "cluster")]
-        if self.settings.forwards {
-            return self.admit_forwarded(id, message, admission, now);
-        }
         let verdict = message.verdict.take();
         if self.settings.requests.is_some() {
             match (admission, verdict) {

@@ -663,15 +663,7 @@ impl RouteCore {
         }
         let envelope = &self.entries[index].envelope;
         let action = action(&outcome, self.is_at_most_once(envelope));
-        if self.settings.forwards {
-            #[cfg(feature = "cluster")]
-            if !(action == AckAction::Requeue && envelope.redeliverable) {
-                if outcome == Outcome::Unavailable {
-                    outcome = Outcome::Dropped(DropCause::Shutdown);
-                }
-                self.forward_count(1, envelope.payload.len() as u64, &outcome);
-            }
-        } else if self.settings.requests.is_none() {
+        if self.settings.requests.is_none() {
             let is_returned = action == AckAction::Requeue && envelope.redeliverable;
             let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {

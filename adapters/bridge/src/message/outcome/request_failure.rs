@@ -1,11 +1,9 @@
 //! The failure codes that a requester receives, which are the same for all protocols.
 
-use serde::{Deserialize, Serialize};
-
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 
 /// The reason why a request got no reply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RequestFailure {
     /// No responder exists. The request was not executed.
     UnknownEndpoint,

@@ -32,9 +32,6 @@ pub(crate) struct ConsumerSpec {
     /// Whether no other client reads this consumer. If so, the gateway requests immediate
     /// redelivery of unacknowledged messages after a restart, instead of waiting for `ack_wait`.
     pub(crate) exclusive: bool,
-    /// Whether new messages wait for the unacknowledged ones of an earlier connection. They do not
-    /// if the shards of a cluster share the consumer, because those always have some in flight.
-    pub(crate) restores_order: bool,
     name: String,
 }
 
@@ -55,7 +52,6 @@ impl ConsumerSpec {
             },
             // An ordered route cannot share its consumer with other clients.
             exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
-            restores_order: route.source.out_of_order_reason.is_none(),
             name: match &config.consumer {
                 Some(name) => name.clone(),
                 // A consumer's name cannot contain `.`, and a route's ID cannot contain `~`.
@@ -510,7 +506,6 @@ mod tests {
             filters: Vec::new(),
             in_flight: 256,
             exclusive: false,
-            restores_order: true,
             name: "weida".to_owned(),
         };
         change(&mut spec);

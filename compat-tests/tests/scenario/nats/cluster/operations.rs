@@ -381,7 +381,7 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     // The lease would end 18 to 20 s after the kill.
     assert!(killed_at.elapsed() < Duration::from_secs(17));
 
-    let renamed = TABLES.replace("name = 'jobs'", "name = 'work'");
+    let renamed = TABLES.replace("name = 'jobs'", "name = 'work'\nid = 'jobs'");
     first.configure(&key, &servers, &renamed);
     assert!(first.command(&["reload"]).await.0);
     assert_is_paused("work").await;

@@ -361,7 +361,6 @@ impl<'a> ConsumerSession<'a> {
             _ => self.bound.longest_wait,
         };
         let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
-        let recovery = recovery.filter(|_| self.consumer.spec.restores_order);
         let is_sole_reader = std::mem::take(&mut self.is_sole_reader);
         if recovery.is_some() && is_sole_reader && state.waiting_pulls == 0 {
             self.request_redelivery(&state).await?;

@@ -1,4 +1,4 @@
-//! Tests of one shard's owner and standbys, without a coordinator.
+//! Tests of the log's owner and standbys, without a coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
 
-use super::{LEASE, World, check_rows, key, member, value};
+use super::{LEASE, STORE, World, check_rows, key, member, value};
 use crate::store::{ReplicatedStore, Request};
 use crate::{ClusterError, read_log, wait_for_silence};
 
@@ -73,7 +73,7 @@ async fn log_with_deleted_records_is_never_claimed() {
         let world = World::new(0, 0.0);
         let owner = member(&world, 0).take_over().await.unwrap();
         drop(timeout(LEASE, owner.run(CancellationToken::new())).await);
-        world.lock().logs[0].records.remove(&deleted);
+        world.lock().logs[STORE].records.remove(&deleted);
         let standby = member(&world, 1);
         let status = Arc::clone(&standby.status);
         assert!(timeout(LEASE * 3, standby.take_over()).await.is_err());
@@ -103,7 +103,7 @@ async fn log_is_purged_although_a_long_queue_keeps_growing_at_its_end() {
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
     let (store, release) = (owner.store(), CancellationToken::new());
-    let is_purged = || !world.lock().logs[0].records.contains_key(&1);
+    let is_purged = || !world.lock().logs[STORE].records.contains_key(&1);
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         for round in (0..1000).take_while(|_| !is_purged()) {
             let mut batch = Batch::new();
@@ -163,7 +163,7 @@ async fn standby_waits_for_space_on_its_disk() {
 async fn message_of_another_publisher_is_skipped() {
     let world = World::new(0, 0.0);
     let publish = |text: &'static str| {
-        let end = world.lock().logs[0].end;
+        let end = world.lock().logs[STORE].end;
         world.lock().append(0, end, text.into());
     };
     publish("");
@@ -189,7 +189,7 @@ async fn standby_keeps_its_copy_when_the_log_is_lost() {
     let (owner, standby, ()) = tokio::join!(run, standby.take_over(), async {
         store.put(key(1), value(1)).await.unwrap().await.unwrap();
         sleep(LEASE).await;
-        world.lock().logs[0].truncate(1);
+        world.lock().logs[STORE].truncate(1);
     });
     assert!(matches!(owner, Err(ClusterError::Replaced)));
     assert!(matches!(standby, Err(ClusterError::Replaced)));
@@ -212,11 +212,11 @@ async fn catching_up_copies_the_store_without_claiming_the_log() {
         release.cancel();
     });
     result.unwrap();
-    let end = world.lock().logs[0].end;
+    let end = world.lock().logs[STORE].end;
     assert_eq!(check_rows(&*read().await.unwrap()).await, 1);
-    assert_eq!(world.lock().logs[0].end, end);
+    assert_eq!(world.lock().logs[STORE].end, end);
 
-    world.lock().logs[0].records.remove(&1);
+    world.lock().logs[STORE].records.remove(&1);
     read().await.unwrap_err();
 }
 
