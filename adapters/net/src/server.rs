@@ -140,29 +140,6 @@ impl ServerTls {
         }
         Ok((stream, client))
     }
-
-    /// Returns the client of a handshake that a trusted gateway has performed. `chain` is the
-    /// result of [`TlsClient::chain`] there.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`TlsClient::verify`].
-    pub fn relayed_client(
-        &self,
-        chain: &[impl AsRef<[u8]>],
-    ) -> Result<TlsClient, CertificateRejected> {
-        let trust = self.active.borrow().trust;
-        let client = TlsClient {
-            listener: self.clone(),
-            trust,
-            verified_at: SystemTime::now(),
-            chain: chain
-                .iter()
-                .map(|der| der.as_ref().to_vec().into())
-                .collect(),
-        };
-        client.verify().map(|()| client)
-    }
 }
 
 impl PreparedTls {
@@ -215,11 +192,6 @@ impl TlsClient {
     #[must_use]
     pub fn certificate(&self) -> Option<ClientCertificate> {
         ClientCertificate::parse(self.chain.first()?)
-    }
-
-    /// Returns the certificates that the client has presented, in DER, starting with its own.
-    pub fn chain(&self) -> impl Iterator<Item = &[u8]> {
-        self.chain.iter().map(|der| &**der)
     }
 
     /// Returns the SHA-256 of the client's certificate, if it has presented one.

@@ -131,8 +131,6 @@ pub(crate) struct TooManySubscriptions;
 pub(crate) struct FanOutResult {
     /// Number of copies for sessions and shared subscriptions, including dropped ones.
     pub(crate) matched: usize,
-    /// Copies that a full queue dropped.
-    pub(crate) dropped: usize,
     /// Some queue is filling up.
     pub(crate) congested: bool,
     /// Commits when all copies are persisted.
@@ -382,7 +380,6 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             }
             Dispatch::Dropped | Dispatch::TooLarge => {
                 self.result.matched += 1;
-                self.result.dropped += 1;
             }
             Dispatch::NoMember => {}
         }
@@ -437,7 +434,6 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         };
         self.result.commit = self.result.commit.max(commit);
         if matches!(enqueued, EnqueueResult::Dropped | EnqueueResult::EndSession) {
-            self.result.dropped += 1;
             // Make the publisher yield so that the subscriber's driver can run.
             self.result.congested = true;
             return;

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
-use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use tracing::{Span, info_span};
@@ -48,7 +47,7 @@ pub(crate) struct ConnectionInfo {
 }
 
 /// The reason why another task closes a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DisconnectRequest {
     /// Another connection uses the same client ID (0x8E).
     TakenOver,
