@@ -39,7 +39,7 @@ impl Checkpoints {
     /// Returns the log's generation, or `None` if the log has lost acknowledged changes.
     ///
     /// # Errors
-    /// Fails if the log is unavailable.
+    /// Fails if the log is unavailable or has another format version.
     pub async fn verify(self, log: &dyn ReplicatedLog) -> Result<Option<u64>, ClusterError> {
         let bounds = log.bounds().await?;
         let Some((last, profile)) = last_profile(log, &bounds).await? else {
@@ -89,10 +89,14 @@ pub(crate) async fn last_profile(
             let records = log.read(next).await?;
             next = records.last().ok_or_else(|| missing(next))?.0 + 1;
             for (sequence, bytes) in records {
-                let record = Record::decode(bytes).filter(|record| {
-                    record.sequence == sequence && !matches!(record.kind, Kind::Part | Kind::Commit)
-                });
-                last = record.or(last);
+                if !Record::is_for(&bytes, sequence) {
+                    continue;
+                }
+                // A log of another format version must not count as lost, or it would be replaced.
+                let record = Record::decode(bytes).ok_or(ClusterError::Unreadable(sequence))?;
+                if !matches!(record.kind, Kind::Part | Kind::Commit) {
+                    last = Some(record);
+                }
             }
         }
         if let Some(record) = last {

@@ -120,11 +120,9 @@ pub struct Profile {
     pub member_id: Option<u64>,
     /// When an operator last replaced the store's log or accepted its loss, in seconds since the
     /// Unix epoch. Each owner inherits it from the previous one.
-    #[serde(default)]
     pub generation: u64,
     /// A random number that tells the store's log from one that has replaced it. The first owner
     /// chooses it, and the others inherit it.
-    #[serde(default)]
     pub origin: u64,
     /// The settings that must be the same on all gateways.
     pub settings: BTreeMap<String, String>,
@@ -181,7 +179,10 @@ pub enum ClusterError {
     #[error("the gateway {0} is active; stop all gateways of the cluster first")]
     Active(String),
     /// A record cannot be decoded.
-    #[error("record {0} of the cluster log is from a later release; upgrade this gateway")]
+    #[error(
+        "record {0} of the cluster log has another format version; run the release that wrote it, \
+         or start an empty cluster with another `cluster.name` and `data_dir`"
+    )]
     Unreadable(u64),
     /// The log is unavailable, or does not fit the configuration.
     #[error(transparent)]

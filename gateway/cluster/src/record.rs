@@ -12,7 +12,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use weida_bridge::cluster::MAX_RECORD_BYTES;
 use weida_bridge::store::{Batch, Write};
 
-const VERSION: u8 = 1;
+/// The format version of the records and of the rows in them. Raise it with that of the store.
+pub(crate) const VERSION: u8 = 3;
 const HEADER_BYTES: usize = 26;
 const REMOVAL: u32 = u32::MAX;
 

@@ -10,8 +10,9 @@ use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
 
 use super::{LEASE, STORE, World, check_rows, key, member, value};
+use crate::record::{Kind, Record, VERSION};
 use crate::store::{ReplicatedStore, Request};
-use crate::{ClusterError, read_log, wait_for_silence};
+use crate::{Checkpoints, ClusterError, read_log, wait_for_silence};
 
 #[tokio::test(start_paused = true)]
 async fn standby_takes_over_at_once_after_a_release_and_within_the_lease_after_a_kill() {
@@ -177,6 +178,31 @@ async fn message_of_another_publisher_is_skipped() {
     result.unwrap();
     let next = member(&world, 1).take_over().await.unwrap();
     assert_eq!(check_rows(&*next.store()).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_of_another_format_version_is_refused_untouched() {
+    for version in [VERSION - 1, VERSION + 1] {
+        let world = World::new(0, 0.0);
+        let release = Record {
+            kind: Kind::Release,
+            sequence: 1,
+            owner: 7,
+            base: 1,
+            payload: "{}".into(),
+        };
+        let mut bytes = release.encode().to_vec();
+        bytes[0] = version;
+        let member = member(&world, 0);
+        let log = Arc::clone(&member.log);
+        assert!(log.append(1, bytes.into()).await.unwrap());
+
+        let verified = Checkpoints::default().verify(&*log).await;
+        assert!(matches!(verified, Err(ClusterError::Unreadable(1))));
+        let owner = member.take_over().await;
+        assert!(matches!(owner, Err(ClusterError::Unreadable(1))));
+        assert_eq!(log.bounds().await.unwrap(), 1..2);
+    }
 }
 
 #[tokio::test(start_paused = true)]
