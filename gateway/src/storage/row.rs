@@ -11,7 +11,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use weida_bridge::message::envelope::{SessionRow, Trace};
 use weida_bridge::store::{StoreClock, record};
 use weida_bridge::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
@@ -87,18 +86,10 @@ pub(crate) struct DeadLetterRow<'a> {
 
 impl<'a> MessageRow<'a> {
     pub(crate) fn new(envelope: &'a Envelope, store: &'a ScopedStore) -> Self {
-        Self::with_timestamps(envelope, store.route.as_str(), |at| store.clock.millis(at))
-    }
-
-    /// Like [`new`](Self::new), with another clock than the store's.
-    pub(crate) fn with_timestamps(
-        envelope: &'a Envelope,
-        route: &'a str,
-        timestamp: impl Fn(Instant) -> u64,
-    ) -> Self {
+        let timestamp = |at| store.clock.millis(at);
         let (syntax, topic) = envelope.topic.to_stored();
         Self {
-            route: route.into(),
+            route: store.route.as_str().into(),
             syntax,
             topic,
             payload: envelope.payload.clone(),
@@ -137,27 +128,13 @@ impl<'a> MessageRow<'a> {
     /// Rebuilds the message. Returns `None` if a field has a value that this release does not
     /// write.
     pub(crate) fn envelope(self, clock: &StoreClock) -> Option<Envelope> {
-        let age = clock.before_start(self.received_at);
-        let mut envelope = self.envelope_with_instants(|at| clock.instant(at))?;
-        // An `Instant` cannot represent a time before the start.
-        if let Some(age) = age {
-            envelope.backdate_arrival(age);
-        }
-        Some(envelope)
-    }
-
-    /// Like [`envelope`](Self::envelope), with another clock than the store's.
-    pub(crate) fn envelope_with_instants(
-        self,
-        instant: impl Fn(u64) -> Instant,
-    ) -> Option<Envelope> {
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
-        Some(Envelope {
+        let mut envelope = Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
                 .trace
                 .map(|(parent, state)| Box::new(Trace { parent, state })),
-            expires_at: self.expires_at.map(&instant),
+            expires_at: self.expires_at.map(|at| clock.instant(at)),
             ordering_key: self.ordering_key,
             headers: self.headers,
             original: self.original,
@@ -171,8 +148,13 @@ impl<'a> MessageRow<'a> {
             at_most_once: self.at_most_once,
             // The row remains until the message is delivered, so the store can redeliver it.
             redeliverable: true,
-            ..Envelope::new(topic, self.payload, instant(self.received_at))
-        })
+            ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
+        };
+        // An `Instant` cannot represent a time before the start.
+        if let Some(age) = clock.before_start(self.received_at) {
+            envelope.backdate_arrival(age);
+        }
+        Some(envelope)
     }
 }
 
@@ -180,6 +162,7 @@ impl<'a> MessageRow<'a> {
 mod tests {
     use std::time::Duration;
 
+    use tokio::time::Instant;
     use weida_bridge::message::names::syntax::{STORED, STORED_ADAPTERS};
     use weida_bridge::{HeaderType, Principal, SessionRef};
 

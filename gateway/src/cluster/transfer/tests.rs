@@ -131,7 +131,7 @@ impl PortProbe for Site {
 async fn import_keeps_the_bans_of_both_stores() {
     const CURRENT: &str = r#"[{"clients": "user:removed", "version": 2, "until": 0},
         {"clients": "user:ann", "version": 3}]"#;
-    const BACKUP: &str = r#"[{"clients": "user:bob"}]"#;
+    const BACKUP: &str = r#"[{"clients": "user:bob", "version": 1}]"#;
     let fixture = Fixture::new();
     let current = store(&[("!bans", CURRENT)]).await;
     let log = Arc::clone(&fixture.log);
@@ -166,7 +166,10 @@ async fn import_fails_while_a_gateway_runs_and_waits_for_one_that_was_killed() {
 
 #[tokio::test(start_paused = true)]
 async fn no_gateway_starts_on_an_unfinished_import() {
-    let (fixture, ban) = (Fixture::new(), ("!bans", r#"[{"clients": "user:ann"}]"#));
+    let (fixture, ban) = (
+        Fixture::new(),
+        ("!bans", r#"[{"clients": "user:ann", "version": 1}]"#),
+    );
     fixture
         .import(&store(&[ban, ("Z", "old")]).await, drop)
         .await
