@@ -40,7 +40,7 @@ use weida_bridge::metrics::Counter;
 
 pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body};
 use self::connector::HttpConnector;
-pub use self::connector::{HttpEndpoint, HttpProxy, HttpStream, HttpTls};
+pub use self::connector::{HttpEndpoint, HttpProxy, HttpTls};
 use self::demand::{CountedStream, Demand};
 use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlSyntax};
 

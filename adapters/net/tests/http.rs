@@ -237,13 +237,17 @@ async fn request_over_a_unix_socket_has_a_host_and_a_user_agent() {
 
 #[tokio::test]
 async fn streamed_body_outlives_the_client_and_is_limited() {
-    let (ours, mut server) = tokio::io::duplex(1024);
-    let client = HttpClient::new(HttpEndpoint::stream(Box::new(ours)), HttpOptions::default());
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("socket");
+    let listener = tokio::net::UnixListener::bind(&path).unwrap();
+    let client = HttpClient::new(HttpEndpoint::Unix(path), HttpOptions::default());
     let respond = async {
+        let (mut server, _) = listener.accept().await.unwrap();
         server.read_u8().await.unwrap();
         server.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        server
     };
-    let (response, ()) = tokio::join!(client.send(request("/").map(full_body)), respond);
+    let (response, mut server) = tokio::join!(client.send(request("/").map(full_body)), respond);
     drop(client);
     let mut body = response.unwrap().into_body();
     server.write_all(b"first").await.unwrap();

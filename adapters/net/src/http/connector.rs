@@ -21,7 +21,7 @@ use super::HttpOptions;
 use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, connect_tcp, tls, with_timeout};
 
 /// A byte stream to an HTTP server.
-pub trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {}
+pub(super) trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + Debug> HttpStream for T {}
 
@@ -32,17 +32,9 @@ pub enum HttpEndpoint {
     Url(BrokerUrl),
     /// The path of a Unix socket.
     Unix(PathBuf),
-    /// A stream that is already open. See [`HttpEndpoint::stream`].
-    Stream(Mutex<Option<Box<dyn HttpStream>>>),
 }
 
 impl HttpEndpoint {
-    /// Returns an endpoint that has `stream` as its only connection.
-    #[must_use]
-    pub fn stream(stream: Box<dyn HttpStream>) -> Self {
-        Self::Stream(Mutex::new(Some(stream)))
-    }
-
     /// Returns the scheme and the authority of requests.
     pub(super) fn origin(&self) -> Uri {
         let origin = match self {
@@ -51,7 +43,7 @@ impl HttpEndpoint {
                 // A host that is invalid here does not resolve either.
                 text.strip_suffix(port).unwrap_or(&text).parse().ok()
             }
-            Self::Unix(_) | Self::Stream(_) => None,
+            Self::Unix(_) => None,
         };
         origin.unwrap_or_else(|| Uri::from_static("http://localhost"))
     }
@@ -166,7 +158,6 @@ impl HttpConnector {
                     Ok(stream) => Ok(Box::new(stream) as Box<dyn HttpStream>),
                     Err(error) => Err(unreachable.with_detail(error)),
                 },
-                HttpEndpoint::Stream(stream) => stream.lock().await.take().ok_or(unreachable),
             }
         };
         with_timeout(self.options.connect_timeout, Box::pin(connect)).await

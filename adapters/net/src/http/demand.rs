@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::HttpStream;
+use super::connector::HttpStream;
 
 /// How long a request waits for a connection that should be about to return or close.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
