@@ -129,7 +129,7 @@ async function main() {
   await page.locator("[data-route=readings] small", { hasText: /^[1-9].*\/s$/ }).waitFor();
   await page.locator("[data-route=to-archive] .drop-badge").waitFor();
   await page.locator("[data-drops=to-archive]").waitFor();
-  await page.locator(".legend", { hasText: "no subscriber" }).waitFor();
+  await page.locator(".legend", { hasText: "bad name" }).waitFor();
   passed("rates are shown, and drops with their cause");
 
   await page.locator("[data-route=readings]").click();

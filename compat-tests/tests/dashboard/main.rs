@@ -70,8 +70,8 @@ delivery = "at-most-once"
 [[route]]
 name = "to-archive"
 from = {{ broker = "mosquitto", topic = "archive/#", qos = 1 }}
-to = {{ weida = "/archive", pattern = "publish" }}
-on_unroutable = "drop"
+to = {{ weida = "/archive", pattern = "publish", topic = "{{meta.shelf}}" }}
+delivery = "at-most-once"
 
 [[route]]
 name = "to-devices"
@@ -223,7 +223,7 @@ async fn the_dashboard_in_a_browser() {
         .unwrap();
     let _commands = publish(broker, "cmd/7/open", "0.1").await;
     let _sensors = publish(broker, "plant/7/temp", "0.01").await;
-    // The archive has no subscriber, so the dashboard must show these messages as dropped.
+    // These messages lack the header for their name, so the dashboard must show them as dropped.
     let _lost = publish(broker, "archive/7", "0.2").await;
 
     let demo = Process::builder(bin("weida-gateway").unwrap())

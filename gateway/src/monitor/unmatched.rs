@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use weida_bridge::TopicSyntax;
 use weida_bridge::adapter::setup::{ClientTarget, Selection};
 use weida_bridge::adapter::{AnyEnd, RoleKind};
+use weida_bridge::engine::Unroutable;
 use weida_bridge::metrics::RouteState;
 
 use super::GatewayState;
@@ -73,6 +74,8 @@ impl MatchWatch {
         let filtered = counters.filtered.saturating_sub(self.baseline.1);
         let is_unmatched = match received {
             0 => true,
+            // They may have passed `when`, and be meant for the clients of another gateway.
+            1.. if route.config().on_unroutable == Unroutable::Drop => false,
             1.. => received == filtered && route.config().options.when.is_some(),
         };
         is_unmatched.then_some(received)

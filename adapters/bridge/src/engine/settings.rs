@@ -148,7 +148,7 @@ pub enum Unroutable {
     Retry,
     /// The message is dead-lettered.
     DeadLetter,
-    /// The message is dropped.
+    /// The message is discarded. It counts as filtered, not as a loss.
     Drop,
     /// The message is counted as filtered, which is normal for publish/subscribe. A message that
     /// was spooled or already sent to a subscriber waits instead.

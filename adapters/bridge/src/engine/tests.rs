@@ -257,7 +257,7 @@ async fn message_without_a_subscriber_follows_on_unroutable() {
     for (policy, expected) in [
         (Unroutable::Retry, [1, 0, 0, 0]),
         (Unroutable::Filter, [0, 1, 0, 0]),
-        (Unroutable::Drop, [0, 0, 1, 0]),
+        (Unroutable::Drop, [0, 1, 0, 0]),
         (Unroutable::DeadLetter, [0, 0, 0, 1]),
     ] {
         let mut route = Route::new(|settings| settings.on_unroutable = policy);

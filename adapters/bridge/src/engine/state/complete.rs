@@ -347,11 +347,10 @@ impl RouteCore {
                 let outcome = match self.settings.on_unroutable {
                     Unroutable::Retry => None,
                     Unroutable::Filter if must_deliver => None,
-                    Unroutable::Filter => Some(Outcome::Published {
+                    Unroutable::Filter | Unroutable::Drop => Some(Outcome::Published {
                         copies: 0,
                         dropped: 0,
                     }),
-                    Unroutable::Drop => Some(Outcome::Dropped(DropCause::NoSubscriber)),
                     Unroutable::DeadLetter => {
                         self.end_backoff(entry.key);
                         return self.reject(index, outcome, DropCause::Unroutable, reason, now);
