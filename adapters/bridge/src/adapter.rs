@@ -30,6 +30,7 @@ mod peers;
 pub mod pressure;
 mod queues;
 pub mod rejection;
+mod retirement;
 pub mod route_table;
 pub mod scope;
 pub mod setup;
@@ -57,6 +58,7 @@ pub use self::peers::{PeerConnection, Peers};
 pub use self::queues::{
     QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,
 };
+pub use self::retirement::{Retirement, RetirementProgress};
 pub use self::spec::{
     ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses,
     RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,

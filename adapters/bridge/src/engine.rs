@@ -395,6 +395,20 @@ impl Engine {
         self.update(|shared, _| shared.core.set_memory_limit(messages));
     }
 
+    /// [Suspends](SourceHandle::is_suspended) the sources for good. Unlike a paused route, this one
+    /// delivers its spool and admits the messages that still arrive.
+    pub fn retire(&self) {
+        self.update(|shared, _| shared.core.retire());
+    }
+
+    /// Returns the number of messages that wait in the route or its spool. A message in flight
+    /// counts only if the gateway alone is responsible for it, so that a route that keeps up with
+    /// its clients has none.
+    #[must_use]
+    pub fn undelivered(&self) -> u64 {
+        self.lock().core.undelivered()
+    }
+
     /// Prepares for closing. The route stops reading its spool, and writes to it the undelivered
     /// at-least-once messages that their sources would not send again.
     pub fn drain(&self) {

@@ -198,6 +198,7 @@ fn view_endpoints() -> Router<Arc<GatewayState>> {
         .route("/api/v1/status", get(process::status))
         .route("/api/v1/config", get(process::config))
         .route("/api/v1/identity", get(process::identity))
+        .route("/api/v1/retire", get(process::retirement))
         .route("/api/v1/topology", get(topology::topology))
         .route("/api/v1/history", get(history::history))
         .route("/api/v1/listeners", get(listeners::list))
@@ -264,6 +265,7 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
     let admin = Router::new()
         .route("/api/v1/reload", post(process::reload))
         .route("/api/v1/drain", post(process::drain))
+        .route("/api/v1/retire", post(process::retire))
         .route("/api/v1/audit", get(events::audit));
     let dashboard_files = match dashboard {
         true => access.unauthenticated(&state, dashboard::files()),

@@ -16,7 +16,7 @@ use super::problem::Problem;
         title = "weida-gateway",
         description = "Admin API for monitoring and controlling a gateway. Roles: `view` can \
             read; `operate` can also pause, test, tap, publish and disconnect; `admin` can also \
-            reload, drain and read the audit log."
+            reload, drain, retire and read the audit log."
     ),
     paths(
         probes::livez,
@@ -27,6 +27,8 @@ use super::problem::Problem;
         process::check,
         process::reload,
         process::drain,
+        process::retire,
+        process::retirement,
         process::log_level,
         process::identity,
         listeners::list,

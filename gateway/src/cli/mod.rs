@@ -22,6 +22,7 @@ mod ports;
 mod publish;
 mod queues;
 mod reload;
+mod retire;
 mod route_test;
 mod routes;
 mod run;
@@ -155,6 +156,9 @@ enum Command {
     Cluster(cluster_command::Arguments),
     /// Reload the configuration of a running gateway.
     Reload(reload::Arguments),
+    /// Make a running gateway leave its work to others and deliver what it holds, before you remove
+    /// it.
+    Retire(retire::Arguments),
     /// Print a shell completion script.
     Completions(Completions),
     /// Write man pages to a directory.
@@ -196,6 +200,7 @@ pub fn main() -> ExitCode {
         Command::Cluster(cluster) => cluster_command::run(&global, &cluster),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
+        Command::Retire(retire) => retire::run(&global, &retire),
         Command::Man(man) => Ok(man::run(&man)),
         Command::Completions(Completions { shell }) => Ok(completions(shell)),
     };

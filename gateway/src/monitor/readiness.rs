@@ -33,6 +33,7 @@ impl GatewayState {
                 "memory is above `memory_max`",
             ),
             check("started", !self.is_started(), "startup is not complete"),
+            check("retiring", self.is_retiring(), "the gateway is retiring"),
             check("draining", self.is_draining(), "the process is draining"),
         ]
     }

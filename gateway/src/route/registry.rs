@@ -21,7 +21,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::{AnyEnd, AnySpec, FanOut, Process, QueueStorage, RouteStats, Upstream};
+use weida_bridge::adapter::{
+    AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
+};
 use weida_bridge::engine::{Rate, RateLimiter};
 use weida_bridge::{
     Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
@@ -232,6 +234,9 @@ impl RouteRegistry {
         }
         for route in table.all() {
             route.shared().set_stopped(false);
+            if self.process.shared::<Retirement>().has_begun() {
+                route.engine().retire();
+            }
             let old = before.get(route.id());
             if old.is_none_or(|old| !Arc::ptr_eq(old, route)) {
                 route.ends().activate();

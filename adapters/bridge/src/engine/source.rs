@@ -229,8 +229,9 @@ impl SourceHandle {
                 .map_or(0, |splitter| splitter.shed(keep))
     }
 
-    /// Returns whether, at the last poll, the route was paused or closed, or its destination had
-    /// been unavailable for a while. A flapping destination suspends its sources only once.
+    /// Returns whether, at the last poll, the route was paused, retiring or closed, or its
+    /// destination had been unavailable for a while. A flapping destination suspends its sources
+    /// only once.
     ///
     /// A source that reads a queue should then stop consuming, call [`recall`](Self::recall), and
     /// return the messages to the queue so that another consumer can take them.

@@ -74,6 +74,7 @@ pub(crate) struct RouteCore {
     sink: SinkState,
     phase: Phase,
     paused: bool,
+    is_retiring: bool,
     /// The reason why the destination counts as disconnected, whatever its state is.
     hold: Option<&'static str>,
     /// Whether the route is halted because a message was undeliverable.
@@ -330,6 +331,7 @@ impl RouteCore {
             sink: SinkState::default(),
             phase: Phase::Closed,
             paused: false,
+            is_retiring: false,
             hold: None,
             halted: false,
             memory_limit: None,
@@ -450,6 +452,28 @@ impl RouteCore {
         self.memory_limit = messages;
     }
 
+    /// See [`Engine::retire`](super::Engine::retire).
+    pub(crate) fn retire(&mut self) {
+        self.is_retiring = true;
+        self.notify_all();
+    }
+
+    /// See [`Engine::undelivered`](super::Engine::undelivered).
+    pub(crate) fn undelivered(&self) -> u64 {
+        let is_passing = |entry: &Entry| {
+            matches!(entry.state, State::InFlight { .. })
+                && entry.row == Row::None
+                && (entry.source.is_some() || self.is_at_most_once(&entry.envelope))
+        };
+        let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
+        let backlogs = self
+            .blocked
+            .iter()
+            .map(|id| self.sources[*id].backlog.len());
+        let in_memory = entries.count() + backlogs.sum::<usize>();
+        in_memory as u64 + self.spool.messages
+    }
+
     /// Stops reading the spool, and writes to it the messages that a shutdown would lose.
     pub(crate) fn drain(&mut self) {
         if self.phase == Phase::Running {
@@ -459,7 +483,7 @@ impl RouteCore {
 
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
-        if self.phase == Phase::Draining {
+        if self.phase == Phase::Draining || self.is_retiring {
             self.release_reports(None, now);
         }
         if !self.blocked.is_empty() {
@@ -496,7 +520,7 @@ impl RouteCore {
 
     /// Returns whether sources that read a queue should stop consuming.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.paused || self.outage.is_suspended() || self.is_closed()
+        self.paused || self.is_retiring || self.outage.is_suspended() || self.is_closed()
     }
 
     pub(crate) fn is_connected(&self) -> bool {

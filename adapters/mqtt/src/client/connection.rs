@@ -6,6 +6,7 @@ mod backlog;
 mod inbound;
 mod outbound;
 mod retained_set;
+mod retirement;
 mod timers;
 
 use std::collections::VecDeque;
@@ -21,6 +22,8 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
 use self::backlog::BacklogWatch;
+use self::retirement::RetirementWatch;
+pub(super) use self::retirement::SessionRetirement;
 use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
@@ -29,6 +32,7 @@ use crate::broker::io::{ReadBuffer, WriteBuffer};
 use crate::broker::session::{CommitWaiter, JournalToken};
 use crate::codec::{Packet, PacketType, ReasonCode, Suback, TopicFilter};
 use crate::config::QosCap;
+use crate::config::client::Broker;
 use crate::routes::client::{PublishDefect, SubscriptionStatus};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_bridge::BoxFuture;
@@ -69,6 +73,7 @@ pub(super) struct BrokerDriver<'a, S> {
     /// Yields the filters to unsubscribe, once the other sessions have subscribed.
     handover: Option<BoxFuture<'static, Vec<TopicFilter>>>,
     backlog: BacklogWatch,
+    retirement: RetirementWatch,
     /// The latest time until which resent values wait for the broker's retained set.
     delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
@@ -142,8 +147,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         subscriber.want_retained(&sources.start_resync(true));
         let mut stale = session.filters.removed();
         let handover = session.handover.delay(&mut stale);
-        // Artemis is recognized only on MQTT 5, which it speaks unless another version is set.
-        let may_be_artemis = granted.is_artemis || broker.mqtt().version.name_before_5().is_some();
+        let may_be_artemis = may_be_artemis(&granted, &broker);
         if may_be_artemis {
             stale.clear();
         }
@@ -157,6 +161,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         session.retry_rejected();
         let waiter = CommitWaiter::new(session.outbox_store.persister().journal());
         let mut driver = Self {
+            retirement: RetirementWatch::new(&session.retirement),
             session,
             status: open.status,
             stream,
@@ -252,6 +257,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             // Check timers before writing, because nothing else may wake the task to send their
             // packets.
             self.check_timers()?;
+            self.poll_retirement(cx)?;
             self.poll_resync(cx);
             self.subscribe(cx)?;
             self.encode_outgoing(cx)?;
@@ -384,7 +390,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             ServerEvent::Acknowledged(packet, ack) => self.on_acknowledged(packet, &ack),
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
+                let mut codes = unsuback.codes.iter();
                 for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
+                    self.retirement.on_unsuback(&filter, codes.next());
                     let no_local = self.dialect.has_no_local(self.session.broker.mqtt());
                     self.session.filters.unsubscribed(&filter, no_local);
                     if self.subscriber.covered().any(|(own, _)| *own == filter) {
@@ -400,6 +408,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                     self.session.metrics.status.set_rtt(rtt);
                 }
                 self.on_pingresp();
+                self.retirement.on_pingresp();
                 self.end_period();
                 match self.is_obsolete() {
                     true => Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN)),
@@ -446,7 +455,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         self.watch_backlog()?;
         let token = self.session.filters.commit_token();
         if self.is_committed(token, cx) {
+            let was_idle = self.subscriber.is_idle();
             self.send_subscription_requests()?;
+            if !was_idle && self.subscriber.is_idle() {
+                // All requests were for ended filters, so no SUBACK will wake the backlog's watch.
+                cx.waker().wake_by_ref();
+            }
         }
         Ok(())
     }
@@ -542,4 +556,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             Poll::Pending => Ok(false),
         }
     }
+}
+
+/// Returns whether the broker may be Artemis. That is recognized only on MQTT 5, which it speaks
+/// unless another version is set.
+fn may_be_artemis(granted: &NegotiatedParams, broker: &Broker) -> bool {
+    granted.is_artemis || broker.mqtt().version.name_before_5().is_some()
 }

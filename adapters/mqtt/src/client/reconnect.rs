@@ -19,7 +19,7 @@ use weida_net::{
 };
 
 use super::close_reason::CloseReason;
-use super::connection::{AcceptedConnection, BrokerDriver};
+use super::connection::{AcceptedConnection, BrokerDriver, SessionRetirement};
 use super::connector::ClientSessions;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
@@ -108,11 +108,14 @@ impl<D: Dial> BrokerConnection<D> {
         let update = setup.update;
         let pool = ServerPool::new(update.broker.urls.clone(), update.broker.reconnect);
         let subscriptions = Arc::new(update.subscriptions);
+        let retirement = setup.sessions.lock().cx.shared();
+        let retirement = SessionRetirement::new(&retirement, &update.broker.name, &setup.client_id);
         let mut session = ClientSession::new(
             update.broker,
             setup.metrics,
             subscriptions,
             update.endpoints,
+            retirement,
         );
         session.handover = update.handover;
         let has_backlog = stored.is_some() && update.may_have_backlog;
@@ -146,7 +149,7 @@ impl<D: Dial> BrokerConnection<D> {
     }
 
     /// Forgets an added session that is drained, and waits until a reload gives it a route again.
-    async fn retire(&mut self) {
+    async fn close_spare_session(&mut self) {
         info!(
             client_id = self.client_id.as_str(),
             "closed a session that no route uses"
@@ -157,9 +160,11 @@ impl<D: Dial> BrokerConnection<D> {
             rows.delete_session();
         }
         self.history = ConnectionHistory::default();
+        self.session.retirement.drained();
         while self.session.handover.is_spare {
             self.idle().await;
         }
+        self.session.retirement.disconnected();
     }
 
     /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
@@ -168,7 +173,9 @@ impl<D: Dial> BrokerConnection<D> {
             let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
             keep_connected(&mut self, &pool, status, &shutdown).await;
             if !shutdown.is_cancelled() {
-                shutdown.run_until_cancelled(self.retire()).await;
+                shutdown
+                    .run_until_cancelled(self.close_spare_session())
+                    .await;
             }
         }
         let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());

@@ -10,6 +10,7 @@ use weida_bridge::{MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;
+use super::connection::SessionRetirement;
 use super::dialect::Dialect;
 use super::echo::EchoWindow;
 use super::filters::SessionFilters;
@@ -63,6 +64,7 @@ pub(super) struct ClientSession {
     pub(super) uncertain: Vec<TopicFilter>,
     pub(super) held_row: Option<HeldValuesRow>,
     pub(super) handover: Handover,
+    pub(super) retirement: SessionRetirement,
     /// How often the traffic has hidden the end of a removed filter's backlog.
     pub(super) busy_periods: u32,
 }
@@ -73,6 +75,7 @@ impl ClientSession {
         metrics: Arc<BrokerMetrics>,
         subscriptions: Arc<Subscriptions>,
         endpoints: BrokerEndpoints,
+        retirement: SessionRetirement,
     ) -> Self {
         Self {
             broker,
@@ -94,6 +97,7 @@ impl ClientSession {
             uncertain: Vec::new(),
             held_row: None,
             handover: Handover::default(),
+            retirement,
             busy_periods: 0,
         }
     }
@@ -264,6 +268,7 @@ impl ClientSession {
         dialect: Dialect,
         is_removed: bool,
     ) {
+        self.retirement.disconnected();
         self.store_accepted(true);
         if self.outbox.on_wire() > 0 {
             self.uncertain = self.filters.current().cloned().collect();

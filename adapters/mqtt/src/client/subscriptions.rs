@@ -96,6 +96,8 @@ pub(super) struct BrokerSubscriber {
     requests: Vec<(PacketId, Request)>,
     request_count: u32,
     retry_at: Option<Instant>,
+    /// The filters that are [ended](Self::end), although routes read them.
+    ended: Vec<TopicFilter>,
 }
 
 /// The content of one SUBSCRIBE or UNSUBSCRIBE packet.
@@ -152,6 +154,7 @@ impl BrokerSubscriber {
             requests: Vec::new(),
             request_count: 0,
             retry_at: None,
+            ended: Vec::new(),
         }
     }
 
@@ -171,6 +174,40 @@ impl BrokerSubscriber {
         self.queue_subscribe(&to_subscribe);
         // Unsubscribing last leaves no gap for the topics that an edited filter still matches.
         self.queue_unsubscribe(stale);
+    }
+
+    /// Sends no further SUBSCRIBE for these filters, and so expects no retained set.
+    pub(super) fn end(&mut self, filters: Vec<TopicFilter>) {
+        let entries = self.subscriptions.filters().zip(&mut self.statuses);
+        for (filter, status) in entries {
+            // The route still gets the messages that the session has queued.
+            if *status == SubscriptionStatus::Pending && filters.contains(filter) {
+                *status = SubscriptionStatus::Granted;
+            }
+        }
+        self.wants_retained.fill(false);
+        self.ended = filters;
+    }
+
+    /// Takes the next request, without the subscriptions that are ended.
+    fn next_request(&mut self) -> Option<Request> {
+        loop {
+            let mut request = self.backlog.pop_front()?;
+            let is_wanted = |index: &usize| !self.ended.contains(self.filter(*index));
+            let is_needed = match &mut request {
+                Request::Subscribe(entries) => {
+                    entries.retain(is_wanted);
+                    !entries.is_empty()
+                }
+                Request::SubscribeTemporary(index, _) | Request::Resubscribe(index) => {
+                    is_wanted(index)
+                }
+                Request::Unsubscribe(_) => true,
+            };
+            if is_needed {
+                return Some(request);
+            }
+        }
     }
 
     /// Makes the next SUBSCRIBE of each of these filters ask for its retained set.
@@ -288,7 +325,7 @@ impl BrokerSubscriber {
         if self.requests.len() >= MAX_PENDING_REQUESTS {
             return None;
         }
-        let request = self.backlog.pop_front()?;
+        let request = self.next_request()?;
         let packet_id = request_id(self.request_count);
         self.request_count = self.request_count.wrapping_add(1);
         let packet = match &request {

@@ -13,6 +13,7 @@ mod peer;
 mod reload;
 mod requests;
 mod resync;
+mod retirement;
 mod routes;
 mod session;
 mod store;

@@ -25,7 +25,7 @@ use crate::config::settings::{Change, Setting};
 use crate::config::{DefaultKey, defaults, load_text, needs_restart};
 use crate::monitor::{
     Alarm, ClusterView, Command, CommandError, DiagnosticSchema, FillLevel, GatewayState,
-    RaisedAlarm, ReloadResult,
+    RaisedAlarm, ReloadResult, RetirementStatus,
 };
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
@@ -43,7 +43,7 @@ pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
     /// `starting`, `standby`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
-    /// `/readyz` for the reason) or `draining`.
+    /// `/readyz` for the reason), `retiring` or `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
@@ -83,6 +83,8 @@ impl Status {
             .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
         let state_name = if state.is_draining() {
             "draining"
+        } else if state.is_retiring() {
+            "retiring"
         } else if state.is_ready() {
             if is_degraded { "degraded" } else { "ready" }
         } else if state.is_standby() {
@@ -281,6 +283,32 @@ pub(in crate::admin) async fn drain(
         .map_err(command_rejected)?;
     caller.audit(&state, "drain", json!({ "timeout": drain.timeout }));
     Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })))
+}
+
+/// Makes the gateway leave its work to other gateways and deliver the messages that it holds. This
+/// lasts until the process ends.
+#[utoipa::path(post, path = "/api/v1/retire", tag = "process",
+    responses((status = 202, body = RetirementStatus), (status = 503)))]
+pub(in crate::admin) async fn retire(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<(StatusCode, Json<RetirementStatus>), Problem> {
+    if !state.retire() {
+        return Err(Problem::busy(
+            "the gateway is starting or is a standby; retire it when it runs its routes",
+        ));
+    }
+    caller.audit(&state, "retire", json!({}));
+    Ok((StatusCode::ACCEPTED, Json(state.retirement())))
+}
+
+/// Returns the work that a retiring gateway has left.
+#[utoipa::path(get, path = "/api/v1/retire", tag = "process",
+    responses((status = 200, body = RetirementStatus)))]
+pub(in crate::admin) async fn retirement(
+    State(state): State<Arc<GatewayState>>,
+) -> Json<RetirementStatus> {
+    Json(state.retirement())
 }
 
 /// Parses a duration of at most one day.

@@ -75,6 +75,12 @@ impl BacklogWatch {
         }
     }
 
+    /// Searches again, because further filters have become stale.
+    pub(super) const fn restart(&mut self, unacknowledged: usize) {
+        self.phase = Phase::Subscribing;
+        self.load = unacknowledged;
+    }
+
     /// Returns whether the watch has yet to begin. It then ends the stale subscriptions itself.
     pub(super) fn is_subscribing(&self) -> bool {
         self.phase == Phase::Subscribing
@@ -100,15 +106,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         self.session.broker.mqtt().receive_maximum.as_u16().into()
     }
 
-    /// Returns the subscriptions to end: those that no route has, and those that a later and wider
-    /// one has made redundant.
+    /// Returns the subscriptions to end: those that no route has, those that a later and wider one
+    /// has made redundant, and those of a retiring gateway.
     fn stale_filters(&self) -> Vec<TopicFilter> {
         let filters = &self.session.filters;
         let covered = self.subscriber.covered();
         let covered =
             covered.filter(|(own, wider)| filters.generation(own) < filters.generation(wider));
         let covered = covered.map(|(filter, _)| filter.clone());
-        covered.chain(filters.removed()).collect()
+        let ended = self.retirement.unsubscribing.iter().cloned();
+        covered.chain(filters.removed()).chain(ended).collect()
     }
 
     /// Returns whether a full window can leave a queue unserved, and a reconnect loses nothing.

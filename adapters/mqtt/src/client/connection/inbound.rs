@@ -21,6 +21,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Handles a PUBLISH.
     pub(super) fn on_publish(&mut self, mut publish: Publish, defect: Option<PublishDefect>) {
         self.count_load(&publish);
+        if self.retirement.has_begun() && !self.session.endpoints.requests.is_reply(&publish.topic)
+        {
+            self.retirement.on_message();
+        }
         if self.granted.is_artemis {
             // Artemis is recognized only by its default limits, so an earlier connection may have
             // subscribed with identifiers. They would hide the copy from other routes.

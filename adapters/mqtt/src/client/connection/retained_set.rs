@@ -39,6 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             && !session.retained.is_receiving_set()
             && self.subscribed
             && !self.stopping
+            && !self.retirement.has_begun()
         {
             let filters = session.endpoints.sources.start_resync(false);
             self.subscriber.fetch_retained(&filters);

@@ -197,6 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.subscriber.retry_at(),
             self.retained_set_deadline(),
             self.backlog.deadline(),
+            self.retirement.deadline(),
             self.retry_at,
             self.redeliver_at(),
             self.backpressure_at().filter(|_| !self.is_backpressured),

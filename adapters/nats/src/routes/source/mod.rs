@@ -16,7 +16,7 @@ mod watch;
 
 use weida_bridge::RouteTableError;
 use weida_bridge::adapter::source_state::{SourceState, StateRecorder, row_key};
-use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
+use weida_bridge::adapter::{ComponentContext, Retirement, RouteEndSpec};
 
 use self::consume::StreamSource;
 use self::convert::Converter;
@@ -55,6 +55,7 @@ pub(crate) fn source(
             &route, spec, api, converter, source, recorder,
         ))
     } else {
-        Box::new(SubjectSource::new(endpoint, converter, source))
+        let retiring = cx.shared::<Retirement>().token();
+        Box::new(SubjectSource::new(endpoint, converter, source, retiring))
     })
 }

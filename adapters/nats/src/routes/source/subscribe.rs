@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::{
@@ -60,6 +61,8 @@ pub(crate) struct SubjectSource {
     /// The old connection to a server in lame duck mode. It is read until the new connection has
     /// subscribed.
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
+    /// Cancelled when the gateway retires.
+    retiring: CancellationToken,
 }
 
 impl SubjectSource {
@@ -67,6 +70,7 @@ impl SubjectSource {
         endpoint: &RouteEndSpec<SourceConfig>,
         converter: Converter,
         source: SourceHandle,
+        retiring: CancellationToken,
     ) -> Self {
         Self {
             subjects: endpoint.config.distinct_subjects(),
@@ -83,6 +87,7 @@ impl SubjectSource {
             replies: Vec::new(),
             later_replies: SelectAll::new(),
             previous: None,
+            retiring,
         }
     }
 
@@ -92,7 +97,11 @@ impl SubjectSource {
         connection: &mut Connection,
         context: &ConnectionContext,
     ) -> Result<(), Disconnect> {
-        self.subscribe(connection, context).await?;
+        let mut is_subscribed = !self.retiring.is_cancelled();
+        if is_subscribed {
+            self.subscribe(connection, context).await?;
+        }
+        let mut retiring = pin!(self.retiring.clone().cancelled_owned());
         self.set_state(ConnectionState::Connected);
         let mut stopped = pin!(context.stop.cancelled());
         let mut handover = pin!(sleep(HANDOVER));
@@ -114,6 +123,10 @@ impl SubjectSource {
             tokio::select! {
                 biased;
                 () = &mut stopped => return Ok(()),
+                () = &mut retiring, if is_subscribed => {
+                    is_subscribed = false;
+                    self.unsubscribe(connection, context).await?;
+                }
                 () = self.source.acks(&mut self.acks) => self.queue_replies(),
                 Some(reply) = self.later_replies.next() => self.replies.push(reply),
                 () = &mut handover, if self.previous.is_some() => {

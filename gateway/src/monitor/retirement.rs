@@ -1,0 +1,142 @@
+//! Retires the gateway, and lists the messages that deleting it would leave behind.
+
+use serde::Serialize;
+use tokio::time::Instant;
+use tracing::info;
+use utoipa::ToSchema;
+use weida_bridge::adapter::Retirement;
+
+use super::GatewayState;
+use crate::route::registry::RouteRegistry;
+
+/// The progress of a retirement.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RetirementStatus {
+    state: RetirementState,
+    /// The work that is left. Empty unless `state` is `retiring`.
+    remaining: Vec<RemainingWork>,
+}
+
+/// `serving` before a retirement, `retiring` while work is left, and otherwise `retired`.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+enum RetirementState {
+    Serving,
+    Retiring,
+    Retired,
+}
+
+/// One reason why the gateway cannot be deleted yet.
+#[derive(Debug, Serialize, ToSchema)]
+struct RemainingWork {
+    /// The route, broker, queue or listener, for example `route up`.
+    subject: String,
+    /// A description of the work.
+    reason: String,
+}
+
+impl GatewayState {
+    /// Begins the retirement. Returns false if the routes are not running.
+    pub(crate) fn retire(&self) -> bool {
+        let Some(registry) = self.started_registry() else {
+            return false;
+        };
+        info!(code = "LIF033", "retiring");
+        // This comes first, so that a concurrent reload retires the routes that it adds.
+        registry.process().shared::<Retirement>().begin();
+        for route in registry.active().all() {
+            route.engine().retire();
+        }
+        true
+    }
+
+    /// Returns whether the retirement has begun.
+    pub(crate) fn is_retiring(&self) -> bool {
+        self.started_registry()
+            .is_some_and(|registry| registry.process().shared::<Retirement>().has_begun())
+    }
+
+    pub(crate) fn retirement(&self) -> RetirementStatus {
+        let mut status = RetirementStatus {
+            state: RetirementState::Serving,
+            remaining: Vec::new(),
+        };
+        if self.is_retiring()
+            && let Some(registry) = self.started_registry()
+        {
+            status.remaining = self.remaining_work(&registry);
+            status.state = if status.remaining.is_empty() {
+                RetirementState::Retired
+            } else {
+                RetirementState::Retiring
+            };
+        }
+        status
+    }
+
+    /// Looks at each place in the order in which a message passes them, so that it misses no
+    /// message that moves on meanwhile.
+    fn remaining_work(&self, registry: &RouteRegistry) -> Vec<RemainingWork> {
+        let mut remaining = Vec::new();
+        let mut add = |subject, reason| remaining.push(RemainingWork { subject, reason });
+        for (subject, reason) in registry.process().shared::<Retirement>().remaining() {
+            add(subject, reason.to_owned());
+        }
+        for orphan in registry.owned_state(false) {
+            let messages = orphan.messages;
+            if messages == 0 {
+                continue;
+            }
+            let reason = format!(
+                "the route is not running and has {messages} stored messages; move, export or \
+                 discard them with `weida-gateway spool`"
+            );
+            add(format!("route {}", orphan.route), reason);
+        }
+        for route in registry.active().all().iter().chain(&registry.draining()) {
+            let subject = format!("route {}", route.name());
+            let messages = route.engine().undelivered();
+            if messages > 0 {
+                let (_, cause) = route.state(Instant::now());
+                let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+                let reason = format!("{messages} messages are not delivered{cause}");
+                add(subject.clone(), reason);
+            }
+            let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
+            if dead_letters > 0 {
+                let reason = format!(
+                    "{dead_letters} dead letters are stored; replay or discard them with \
+                     `weida-gateway routes dead`"
+                );
+                add(subject, reason);
+            }
+        }
+        for queue in self
+            .queues()
+            .all()
+            .iter()
+            .flat_map(|queue| queue.describe())
+        {
+            if queue.messages > 0 {
+                let reason = format!(
+                    "{} messages wait for a consumer; connect one, or delete them with \
+                     `weida-gateway queues purge`",
+                    queue.messages
+                );
+                add(format!("queue {}", queue.path), reason);
+            }
+        }
+        for component in self.components().iter() {
+            let sessions = component.handle.sessions();
+            let messages: usize = sessions.iter().map(|session| session.load.queued).sum();
+            if messages > 0 {
+                let reason = format!(
+                    "{messages} messages are queued for clients; wait for those, or delete their \
+                     sessions with `weida-gateway sessions end --purge`"
+                );
+                add(format!("{} sessions", component.name), reason);
+            }
+        }
+        remaining
+    }
+}
