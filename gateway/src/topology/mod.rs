@@ -228,7 +228,12 @@ impl Topology {
             match successors.find(|new| new.spec.is_same_component(&old.spec)) {
                 Some(new) if Arc::ptr_eq(&new.handle, &old.handle) => continue,
                 Some(_) => {}
-                None => old.handle.removed(!draining.any_delivers_to(&old.spec)),
+                None => {
+                    let routes_moved = !draining.any_delivers_to(&old.spec);
+                    let next_routes = config.routes.iter().map(|route| route.route.id.clone());
+                    old.handle
+                        .removed(routes_moved, &Vec::from_iter(next_routes));
+                }
             }
             let feeds_active_route = |route: &RouteConfig| {
                 route

@@ -46,8 +46,9 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
     }
 
     /// Notifies the component that a reload removed it, before its task is stopped. `routes_moved`
-    /// is true if no removed route still delivers to it.
-    fn removed(&self, _routes_moved: bool) {}
+    /// is true if no removed route still delivers to it. `next_routes` are all routes of the next
+    /// configuration.
+    fn removed(&self, _routes_moved: bool, _next_routes: &[RouteId]) {}
 
     /// Returns the name and the bound address of each listener, with the ports that the system
     /// chose.

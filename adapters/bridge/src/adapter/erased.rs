@@ -452,7 +452,7 @@ pub trait AnyComponent: Send + Sync {
     ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>>;
 
     /// See [`Component::removed`].
-    fn removed(&self, routes_moved: bool);
+    fn removed(&self, routes_moved: bool, next_routes: &[RouteId]);
 
     /// See [`Component::local_addresses`].
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)>;
@@ -516,8 +516,8 @@ impl<A: Adapter> AnyComponent for Erased<A> {
         })
     }
 
-    fn removed(&self, routes_moved: bool) {
-        self.0.removed(routes_moved);
+    fn removed(&self, routes_moved: bool, next_routes: &[RouteId]) {
+        self.0.removed(routes_moved, next_routes);
     }
 
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {

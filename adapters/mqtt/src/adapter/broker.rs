@@ -11,7 +11,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
 use weida_bridge::engine::Overflow;
-use weida_bridge::{Adapter, Component, ComponentContext, DeliveryClass, Route, report};
+use weida_bridge::{Adapter, Component, ComponentContext, DeliveryClass, Route, RouteId, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
@@ -216,7 +216,8 @@ impl Component<MqttBroker> for MqttClient {
         Ok(Some(Box::new(apply)))
     }
 
-    fn removed(&self, routes_moved: bool) {
+    fn removed(&self, routes_moved: bool, next_routes: &[RouteId]) {
+        self.leave_shared_subscriptions(next_routes);
         if routes_moved {
             self.abandon_in_flight();
         }

@@ -26,6 +26,7 @@ use self::retirement::RetirementWatch;
 pub(super) use self::retirement::SessionRetirement;
 use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
+use super::reload::Updates;
 use super::session::ClientSession;
 use super::subscriptions::{BrokerSubscriber, SubscriberOptions};
 use crate::broker::io::{ReadBuffer, WriteBuffer};
@@ -62,6 +63,7 @@ pub(super) struct AcceptedConnection<S> {
 pub(super) struct BrokerDriver<'a, S> {
     session: &'a mut ClientSession,
     status: &'a ConnectionStatus,
+    updates: &'a Updates,
     stream: S,
     read: ReadBuffer,
     write: WriteBuffer,
@@ -121,6 +123,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         accepted: AcceptedConnection<S>,
         state_message: Option<StateMessage>,
         open: OpenConnection<'a>,
+        updates: &'a Updates,
     ) -> Self {
         let AcceptedConnection {
             stream,
@@ -164,6 +167,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             retirement: RetirementWatch::new(&session.retirement),
             session,
             status: open.status,
+            updates,
             stream,
             has_buffered_input: !read.bytes.is_empty(),
             read,
@@ -248,6 +252,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             self.now = Instant::now();
             if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
                 self.stopping = true;
+                self.leave_shared_subscriptions();
             }
             let paused = self.is_paused();
             let read = self.poll_input(cx)?;
@@ -262,7 +267,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             self.subscribe(cx)?;
             self.encode_outgoing(cx)?;
             let written = self.poll_output(cx)?;
-            if self.stopping && self.is_done() {
+            if self.stopping && self.is_done() && self.updates.filters_to_leave.lock().is_empty() {
                 return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
             }
             let is_flushed = self.session.outbox.on_wire() == 0;
@@ -280,6 +285,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         }
         cx.waker().wake_by_ref();
         Ok(())
+    }
+
+    /// Ends the shared subscriptions of the routes that a reload has removed with their broker.
+    fn leave_shared_subscriptions(&mut self) {
+        let mut filters = self.updates.filters_to_leave.lock();
+        // Artemis has one queue for the group, which gives no share to a disconnected member.
+        // UNSUBSCRIBE could delete it.
+        if self.granted.is_artemis {
+            filters.clear();
+        }
+        self.subscriber.queue_unsubscribe(&filters);
     }
 
     /// Returns whether no message is in flight in either direction.
@@ -393,6 +409,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 let mut codes = unsuback.codes.iter();
                 for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
                     self.retirement.on_unsuback(&filter, codes.next());
+                    self.updates
+                        .filters_to_leave
+                        .lock()
+                        .retain(|other| *other != filter);
                     let no_local = self.dialect.has_no_local(self.session.broker.mqtt());
                     self.session.filters.unsubscribed(&filter, no_local);
                     if self.subscriber.covered().any(|(own, _)| *own == filter) {

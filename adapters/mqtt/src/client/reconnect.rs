@@ -178,6 +178,13 @@ impl<D: Dial> BrokerConnection<D> {
                     .await;
             }
         }
+        for filter in self.updates.filters_to_leave.lock().iter() {
+            warn!(
+                filter = filter.as_str(),
+                client_id = self.client_id.as_str(),
+                "failed to leave a shared subscription; delete the session at the broker"
+            );
+        }
         let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
         self.session.endpoints.on_disconnected(&state);
         if let Some(row) = self.session.held_row.take() {
@@ -349,7 +356,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let (updates, drain) = (Arc::clone(&self.updates), self.drain);
         let (dialect, connected_at) = (accepted.dialect, Instant::now());
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
-        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open);
+        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open, &updates);
         let drained = async {
             open.shutdown.cancelled().await;
             sleep(drain).await;

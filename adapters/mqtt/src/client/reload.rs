@@ -149,6 +149,8 @@ pub(super) struct Updates {
     queue: Mutex<VecDeque<Update>>,
     added: Notify,
     is_abandoned: AtomicBool,
+    /// See [`MqttClient::leave_shared_subscriptions`].
+    pub(super) filters_to_leave: Mutex<Vec<TopicFilter>>,
 }
 
 impl Updates {
@@ -251,6 +253,29 @@ impl MqttClient {
                 drop(starter.try_send(setup));
             }
         })
+    }
+
+    /// Makes the coming shutdown end the shared subscriptions that none of `next_routes` has. The
+    /// broker would otherwise keep giving a share of the messages to a session that nobody reads.
+    ///
+    /// A route that stays keeps its subscriptions, because its broker may only have been renamed.
+    pub fn leave_shared_subscriptions(&self, next_routes: &[RouteId]) {
+        let sessions = self.sessions.lock();
+        let sources = &sessions.config.sources;
+        let is_kept = |filter: &TopicFilter| {
+            let mut readers = sources
+                .iter()
+                .filter(|source| source.filters.contains(filter));
+            readers.any(|source| next_routes.contains(&source.route.id))
+        };
+        let filters = sources.iter().flat_map(|source| &source.filters);
+        let filters: Vec<_> = filters
+            .filter(|filter| filter.is_shared() && !is_kept(filter))
+            .cloned()
+            .collect();
+        for updates in &sessions.updates {
+            updates.filters_to_leave.lock().clone_from(&filters);
+        }
     }
 
     /// Makes the coming shutdown delete the messages in flight from the store, because their routes

@@ -192,7 +192,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
         )?)))
     }
 
-    fn removed(&self, _routes_moved: bool) {
+    fn removed(&self, _routes_moved: bool, _next_routes: &[RouteId]) {
         self.0.context.stop_sources.cancel();
         let listeners = std::mem::take(&mut self.0.active.lock().listeners);
         self.0.queue_tasks(

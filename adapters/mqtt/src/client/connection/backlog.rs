@@ -187,6 +187,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         match self.backlog.phase {
             // A message that was left at the broker is a backlog too.
             _ if self.requeued_at.is_some() && self.handover.is_none() => {
+                // No route will read this backlog, and the other members need the later messages.
+                if self.backlog.phase != Phase::Idle
+                    && self.session.endpoints.sources.is_unused()
+                    && !self.granted.is_artemis
+                {
+                    let mut shared = self.session.filters.removed();
+                    shared.retain(TopicFilter::is_shared);
+                    self.subscriber.queue_unsubscribe(&shared);
+                }
                 self.backlog.phase = Phase::Idle;
             }
             Phase::Subscribing if self.subscriber.is_idle() && self.handover.is_none() => {

@@ -78,3 +78,37 @@ async fn refused_unsubscribe_keeps_the_retirement_unfinished() {
     stay_silent(&mut peer, 60).await;
     assert!(retirement.remaining()[0].1.contains("refused"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn removed_broker_leaves_a_shared_subscription_unless_its_route_stays() {
+    for next_route in ["r", "other"] {
+        let (mut fixture, _probe) = Fixture::with_source(broker(), shared_source());
+        let mut peer = fixture.accept_connection(false).await;
+        peer.expect_idle().await;
+        fixture
+            .client
+            .leave_shared_subscriptions(&[next_route.into()]);
+        fixture.stop.cancel();
+        if next_route == "other" {
+            let unsubscribe = expect_unsubscribe(&mut peer).await;
+            peer.unsuback(&unsubscribe).await;
+        }
+        assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_route_leaves_its_shared_subscription_despite_a_backlog() {
+    let mut broker = broker();
+    broker.options.mqtt.version = VersionChoice::V311;
+    let (mut fixture, _probe) = Fixture::with_source(broker.clone(), shared_source());
+    let mut peer = fixture.accept_connection(false).await;
+    peer.expect_idle().await;
+    let next = config(broker, Vec::new(), Vec::new());
+    let cx = context(&fixture.route_table, None);
+    fixture.client.prepare(&next, &cx, &[]).unwrap()();
+    assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+    let mut peer = fixture.accept_connection(true).await;
+    peer.publish("a/1", "queued", QoS::AtLeastOnce, 1).await;
+    expect_unsubscribe(&mut peer).await;
+}
