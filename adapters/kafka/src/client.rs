@@ -78,6 +78,13 @@ impl Client {
             })
     }
 
+    /// Returns whether the last refresh found that a topic does not exist.
+    pub(crate) fn lacks_topic(&self, name: &str) -> bool {
+        let code = kafka_metadata(&self.kafka).topic_error(name);
+        self.topic(name).is_err()
+            && code.is_none_or(|code| code == ErrorCode::UnknownTopicOrPartition)
+    }
+
     /// Looks for the reason why a partition does not confirm records. The library retries such
     /// failures without reporting them.
     pub(crate) async fn diagnose(&self, topic: &str, partition: i32) -> Option<Disconnect> {

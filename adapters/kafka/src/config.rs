@@ -102,11 +102,25 @@ impl BrokerOptions {
     }
 }
 
+/// Where a new consumer group starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Start {
+    /// At the oldest record of each partition.
+    #[default]
+    First,
+    /// After the last record of each partition.
+    New,
+}
+
 /// A route's source at a Kafka broker.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct SourceConfig {
     /// The topic to read.
     pub topic: String,
+    /// Where a new group starts. Partitions that are added later start at their oldest record.
+    #[serde(default)]
+    pub start: Start,
     /// The consumer group. Gateways that name the same one share the topic's partitions. The
     /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub group: Option<String>,

@@ -15,5 +15,5 @@ mod topic;
 
 pub use self::adapter::{KafkaAdapter, KafkaHandle, adapters};
 pub use self::config::{
-    BrokerOptions, Compression, KafkaOptions, Mechanism, SinkConfig, SourceConfig,
+    BrokerOptions, Compression, KafkaOptions, Mechanism, SinkConfig, SourceConfig, Start,
 };

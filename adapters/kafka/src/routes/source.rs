@@ -13,6 +13,7 @@ mod assignment;
 mod fetcher;
 mod group;
 mod member;
+mod start;
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -34,7 +35,7 @@ use self::assignment::Assignment;
 use self::member::{Member, Rebalance};
 use super::ReportedState;
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted};
-use crate::config::SourceConfig;
+use crate::config::{SourceConfig, Start};
 use crate::metrics::{ASSIGNMENTS, RECORDS_LOST};
 
 const JOINING: Disconnect = Disconnect::new(
@@ -158,6 +159,16 @@ impl Source {
     }
 
     async fn consume(&mut self, session: &mut Session<'_>) -> Disconnect {
+        if self.config.start == Start::New {
+            self.report(Some(&JOINING));
+            let skipping = start::skip_old_records(session.client, session.group, session.topic);
+            match session.stop.run_until_cancelled(Box::pin(skipping)).await {
+                // From now on, a partition without an offset has only new records.
+                Some(Ok(())) => self.config.start = Start::First,
+                Some(Err(disconnect)) => return disconnect,
+                None => return Disconnect::SHUTDOWN,
+            }
+        }
         while let Some(topic) = self.wait_until_ready(session).await {
             if let Err(disconnect) = Box::pin(self.be_member(session, &topic)).await {
                 return disconnect;

@@ -19,12 +19,12 @@ use crate::state::group::CommitNote;
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timestamps that select the ends of a partition.
 const OLDEST: i64 = -2;
-const NEWEST: i64 = -1;
+pub(super) const NEWEST: i64 = -1;
 
 /// A committed offset, and the note that came with it.
 type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
 
-async fn committed(
+pub(super) async fn committed(
     client: &Client,
     group: &str,
     topic: &str,

@@ -1,0 +1,73 @@
+//! Starts a new consumer group at the end of its topic.
+
+use krafka::admin::AlterConsumerGroupOffsetsOptions;
+use krafka::consumer::{IsolationLevel, TopicPartition};
+use krafka::error::ErrorCode;
+use krafka::{KrafkaError, TopicInfo};
+use tracing::info;
+use weida_net::Disconnect;
+
+use super::group::{NEWEST, committed};
+use crate::client::{Client, explain};
+
+/// Commits the end of every partition, unless the group has members or an offset in the topic.
+///
+/// This does not join the group, so it waits neither for a rebalance nor for the route.
+pub(super) async fn skip_old_records(
+    client: &Client,
+    group: &str,
+    topic: &str,
+) -> Result<(), Disconnect> {
+    client.refresh(&[topic]).await?;
+    if client.lacks_topic(topic) {
+        // All of its records will be new.
+        return Ok(());
+    }
+    let topic = client.topic(topic)?;
+    match commit_ends(client, group, &topic).await {
+        // Kafka refuses the commit if the group has members, so this is not its first start.
+        Ok(())
+        | Err(KrafkaError::Broker {
+            code: ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress,
+            ..
+        }) => Ok(()),
+        Err(error) => Err(explain(&error)),
+    }
+}
+
+async fn commit_ends(client: &Client, group: &str, topic: &TopicInfo) -> krafka::Result<()> {
+    let partitions = Vec::from_iter(topic.partitions.keys().copied());
+    // The ends are read first. If two gateways start the group at once, the second commit then
+    // skips no record that was written after the first.
+    let ends = read_ends(client, &topic.name, &partitions).await;
+    let offsets = committed(client, group, &topic.name, Some(&partitions)).await?;
+    if !offsets.is_empty() {
+        return Ok(());
+    }
+    let admin = client.kafka.admin();
+    let options = AlterConsumerGroupOffsetsOptions::default();
+    let results = Box::pin(admin.alter_consumer_group_offsets(group, ends?, options)).await?;
+    results.into_values().collect::<krafka::Result<()>>()?;
+    info!(group, "new consumer group starts at the end of the topic");
+    Ok(())
+}
+
+async fn read_ends(
+    client: &Client,
+    topic: &str,
+    partitions: &[i32],
+) -> krafka::Result<Vec<(TopicPartition, i64)>> {
+    let consumer = client
+        .kafka
+        .consumer_without_group()
+        .isolation_level(IsolationLevel::ReadCommitted)
+        .metrics_push(false)
+        .build()
+        .await?;
+    let named = Vec::from_iter(partitions.iter().map(|index| (topic, *index)));
+    let mut ends = Vec::new();
+    for ((_, index), offset) in consumer.offsets_for_times(&named, NEWEST).await {
+        ends.push((TopicPartition::new(topic, index), offset?));
+    }
+    Ok(ends)
+}
