@@ -70,6 +70,8 @@ fn roles_are_enforced_and_rejections_audited() {
         ("POST", "/api/v1/routes/up:resume", "", [403, 200, 200]),
         ("DELETE", "/api/v1/sessions/x", "", [403, 404, 404]),
         ("GET", "/api/v1/audit", "", [403, 403, 200]),
+        ("GET", "/api/v1/retire", "", [200, 200, 200]),
+        ("POST", "/api/v1/retire", "", [403, 403, 503]),
         ("POST", "/api/v1/drain", "", [403, 403, 202]),
     ];
     let mut rejected = 0;
