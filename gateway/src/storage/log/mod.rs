@@ -73,7 +73,7 @@ const MAX_REFERENCE_BYTES: usize = 48;
 /// message keeps the full strength of its checksum, so that no altered payload is delivered.
 const fn is_state(key: &[u8], value: &[u8]) -> bool {
     match key.first() {
-        // Labels, bans and clocks; the records of routes; durable subscriptions.
+        // Labels, bans and clocks; spool moves and the state of sources; durable subscriptions.
         Some(b'!' | b'M' | b'Y') => true,
         // Durable links, stream positions and the forwarded keys of buckets.
         Some(b'T' | b'O') => true,
