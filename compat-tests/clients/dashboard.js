@@ -240,21 +240,19 @@ async function main() {
   await phone.close();
   passed("nothing is cut off at 360 px");
 
-  // Make the gateway appear as part of a cluster, whose first shard then loses its owner.
+  // Make the gateway appear as the active one of a cluster.
   const member = await open("light", 1280, 900);
-  const cluster = { name: "plant", shards: [0, 1].map((index) => ({ index, owner: "plant-7" })) };
+  const gateways = ["active", "standby"].map((role, index) => ({
+    name: `plant-${index}`, address: `10.0.0.${index + 1}:7480`, state: "running", is_self: index === 0, role, position: 742, lag: 0,
+  }));
+  const cluster = { name: "plant", role: "active", active: "plant-0", gateways };
   await member.route(`${base}/api/v1/status`, async (route) => route.fulfill({ json: { ...(await api("status")), cluster } }));
-  await member.locator("[data-route=commands]").click();
-  await member.getByLabel("Shard shown").waitFor();
-  await member.getByLabel("Payload").click();
-  await member.keyboard.type("half a ");
-  cluster.shards[0].owner = null;
-  await member.getByText("Shard 0 has no owner.").waitFor();
-  await member.keyboard.type("message");
-  assert.equal(await member.getByLabel("Payload").inputValue(), "half a message");
+  await member.getByRole("link", { name: "Cluster" }).click();
+  await member.getByRole("row", { name: /plant-1.*standby.*742/ }).waitFor();
+  await screenshot("cluster", member);
   await member.unrouteAll({ behavior: "wait" });
   await member.close();
-  passed("a form stays in use while its shard moves");
+  passed("the cluster view shows the role of each gateway");
 
   const large = await open("dark", 3840, 2160);
   await assertNoOverflow(large, "the overview on a 4K screen");

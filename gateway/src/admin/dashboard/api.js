@@ -21,18 +21,6 @@ function headers(extra = {}) {
   return token ? { ...extra, authorization: `Bearer ${token}` } : extra;
 }
 
-/** The shard that requests select. It is null unless the cluster has several. */
-export let shard = null;
-
-/** Selects the shard in the page's URL, or else shard 0. */
-export function selectShard(count) {
-  const requested = Number(new URLSearchParams(location.search).get("shard"));
-  shard = count < 2 ? null : [...Array(count).keys()].includes(requested) ? requested : 0;
-}
-
-const withShard = (path) =>
-  shard === null ? path : `${path}${path.includes("?") ? "&" : "?"}shard=${shard}`;
-
 /** An error response of the admin API. */
 export class ApiError extends Error {
   constructor(status, body) {
@@ -50,12 +38,12 @@ async function requestToken(reason) {
 }
 
 /** Sends a request and returns its response. Throws an `ApiError` for an error status. */
-export async function openStream(path, { headers: extra, isLocal, ...options } = {}) {
+export async function openStream(path, { headers: extra, ...options } = {}) {
   for (;;) {
     const sent = sessionStorage.getItem(TOKEN_KEY);
     // With the page's `no-referrer` policy, some browsers send `Origin: null`, which the gateway
     // rejects as cross-site.
-    const response = await fetch(isLocal ? path : withShard(path), {
+    const response = await fetch(path, {
       ...options,
       headers: headers(extra),
       cache: "no-store",
@@ -110,7 +98,7 @@ export async function streamEvents(onEvent, onConnectionChange) {
   let delay = 500;
   for (;;) {
     try {
-      const response = await fetch(withShard("/api/v1/events"), {
+      const response = await fetch("/api/v1/events", {
         headers: headers(lastEventId ? { "last-event-id": lastEventId } : {}),
         cache: "no-store",
       });
@@ -124,8 +112,7 @@ export async function streamEvents(onEvent, onConnectionChange) {
             return [line.slice(0, colon), line.slice(colon + 1).trimStart()];
           }),
         );
-        // The next owner of a shard has its own event IDs.
-        if (fields.id && shard === null) lastEventId = fields.id;
+        if (fields.id) lastEventId = fields.id;
         if (fields.data) onEvent(fields.event, JSON.parse(fields.data));
       }
     } catch {

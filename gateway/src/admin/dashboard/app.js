@@ -1,6 +1,6 @@
 // Entry point of the dashboard: header, navigation, dialogs, actions and keyboard shortcuts.
 
-import { request, forgetToken, hasToken, onTokenRequired, shard } from "./api.js";
+import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
 import { patchChildren, h, time } from "./dom.js";
 import { chartOptions, overview } from "./overview.js";
 import { problemCount } from "./problems.js";
@@ -74,20 +74,6 @@ const currentView = () => {
 
 // --- Rendering ---
 
-/** Draws the selector of the shard whose routes, sessions and so on the views show. */
-const shardSelector = ({ shards }) =>
-  h(
-    "select",
-    { id: "shard", "data-key": "shard", "aria-label": "Shard shown" },
-    shards.map(({ index }) =>
-      h(
-        "option",
-        { value: index, selected: index === shard },
-        `Showing shard ${index} of ${shards.length}`,
-      ),
-    ),
-  );
-
 function header() {
   const status = store.status;
   const fingerprint = status.fingerprint.replace("sha256:", "");
@@ -137,7 +123,6 @@ function header() {
     h(
       "div",
       { class: "tools" },
-      status.cluster?.shards.length > 1 && shardSelector(status.cluster),
       hasToken() &&
         h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
       h(
@@ -169,9 +154,8 @@ let frameRequest = 0;
 function draw() {
   cancelAnimationFrame(frameRequest);
   frameRequest = requestAnimationFrame(() => {
-    const stale = store.shardProblem ? `Showing the last known state. ${store.shardProblem}` : "";
     const notice = store.online
-      ? stale
+      ? ""
       : "Cannot reach the gateway. Showing the last known state while reconnecting.";
     $("offline").hidden = notice === "";
     if ($("offline").textContent !== notice) $("offline").textContent = notice;
@@ -390,7 +374,7 @@ async function run(action, { name, value }) {
   try {
     const message = await ACTIONS[action](name, value);
     if (typeof message === "string") {
-      toast(shard === null ? message : `Shard ${shard}: ${message}`);
+      toast(message);
       await refresh();
     }
   } catch (error) {
@@ -416,11 +400,6 @@ document.addEventListener("input", (event) => {
   Object.assign(selection, { text: event.target.value, pages: {} });
   loadLists();
   draw();
-});
-
-document.addEventListener("change", (event) => {
-  if (event.target.id !== "shard") return;
-  location.assign(`?shard=${event.target.value}#${currentView().view.id}`);
 });
 
 document.addEventListener("keydown", (event) => {

@@ -263,8 +263,9 @@ export function routesPanel() {
       empty(
         store.status.state === "standby"
           ? "Routes run only on the active gateway."
-          : (store.shardProblem ??
-              (routes().length === 0 ? "No routes are configured." : "No route matches.")),
+          : routes().length === 0
+            ? "No routes are configured."
+            : "No route matches.",
       ),
     );
   const opened = groups.find((group) => group.key === selection.group);

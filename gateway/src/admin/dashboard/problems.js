@@ -1,6 +1,5 @@
 // The list of everything that needs an operator's attention, most severe first.
 
-import { shard } from "./api.js";
 import { h, count, humanize, plural, time } from "./dom.js";
 import { SEVERITY, condition, isProblem, routes, store } from "./store.js";
 import { brokerIcon, button, paged, routeUrl, selection, stateIcon } from "./widgets.js";
@@ -59,9 +58,7 @@ function collect() {
       };
     });
   // Other lines already cover these alarms.
-  const covered = (alarm) =>
-    ["broker_down", "route_stuck"].includes(alarm.code) &&
-    (shard === null || alarm.subject.endsWith(`(shard ${shard})`));
+  const covered = (alarm) => ["broker_down", "route_stuck"].includes(alarm.code);
   const others = store.status.alarms.filter(
     (alarm) =>
       !covered(alarm) && !(alarm.code === "cluster_log_unavailable" && alarm.subject === "cluster"),

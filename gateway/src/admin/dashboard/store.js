@@ -1,7 +1,7 @@
 // The dashboard's copy of the gateway's state and of its last 15 minutes of traffic. Rates arrive
 // as events. Everything else is polled every two seconds while the page is visible.
 
-import { openStream, request, selectShard, shard, streamEvents } from "./api.js";
+import { request, streamEvents } from "./api.js";
 
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
 const MAX_POINTS = 900;
@@ -20,8 +20,6 @@ export const store = {
   /** The lists of the current view: `{items, next, cursors}`, where `cursors` led to this part. */
   lists: {},
   online: true,
-  /** Why the selected shard cannot be shown. */
-  shardProblem: null,
 };
 
 let notify = () => {};
@@ -88,35 +86,13 @@ async function loadList(name) {
 const loadTopology = async () =>
   (await Promise.all([request("/api/v1/topology"), ...Object.keys(activeLists).map(loadList)]))[0];
 
-/** Puts the selected shard's routes and brokers into the gateway's status. Returns the topology. */
-async function loadShard(status) {
-  try {
-    if (!status.cluster.shards[shard].owner) throw new Error(`Shard ${shard} has no owner.`);
-    const [{ routes, brokers, alarms, store_usage }, topology] = await Promise.all([
-      request("/api/v1/status"),
-      loadTopology(),
-    ]);
-    const all = [...status.alarms, ...alarms].map((alarm) => [alarm.code + alarm.subject, alarm]);
-    Object.assign(status, { routes, brokers, store_usage, alarms: [...new Map(all).values()] });
-    store.shardProblem = null;
-    return topology;
-  } catch (error) {
-    // Keep the last state during a handover, so that forms are not removed while they are in use.
-    const { routes, brokers } = store.status ?? { routes: [], brokers: [] };
-    Object.assign(status, { routes, brokers });
-    store.shardProblem = error.message;
-    return store.topology;
-  }
-}
-
 /** The numbers of the last refreshes that have started and finished. They can overlap. */
 const refreshes = { started: 0, finished: 0 };
 
 export async function refresh() {
   const number = ++refreshes.started;
-  const status = await (await openStream("/api/v1/status", { isLocal: true })).json();
-  selectShard(status.cluster?.shards.length ?? 1);
-  const topology = await (shard === null ? loadTopology() : loadShard(status));
+  const status = await request("/api/v1/status");
+  const topology = await loadTopology();
   if (number < refreshes.finished) return;
   refreshes.finished = number;
   const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
@@ -188,13 +164,13 @@ export async function start(onChange) {
   streamEvents(
     (kind, data) => {
       if (kind !== "rates") refreshThrottled();
-      else if (shard === null || data[0].shard === shard) addRates(data);
+      else addRates(data);
       notify();
     },
     (online) => {
       // Samples may have been missed while disconnected, so reload the history.
       if (online) loadHistory().then(notify, () => {});
-      else if (shard === null) {
+      else {
         store.online = false;
         notify();
       }
@@ -238,9 +214,7 @@ export const unmatchedHint = ({ unmatched: { message, similar_topics: topics } }
 
 /** Returns how full the store is, or a part of it. Undefined if it is not in use. */
 export const fillLevel = (kind, name = "store") =>
-  store.status.store_usage.find(
-    (level) => level.kind === kind && level.name === name && (level.shard ?? null) === shard,
-  );
+  store.status.store_usage.find((level) => level.kind === kind && level.name === name);
 
 /** Sums a series by protocol: the source's for received, the destination's for delivered. */
 export function ratesByProtocol(histories, name) {

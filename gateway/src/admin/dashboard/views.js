@@ -112,9 +112,7 @@ const GATEWAY_ICONS = { joining: "paused", running: "flowing", leaving: "paused"
 
 export function cluster() {
   if (!store.status.cluster) return empty("This gateway is not in a cluster.");
-  const { gateways, shards } = store.status.cluster;
-  const shardLink = (index) =>
-    shards.length > 1 ? h("a", { href: `?shard=${index}` }, String(index)) : String(index);
+  const { gateways } = store.status.cluster;
   return [
     panel(
       "Gateways",
@@ -127,23 +125,13 @@ export function cluster() {
           ["Name", (gateway) => [gateway.name, gateway.is_self && h("small", {}, " this gateway")]],
           ["Address", (gateway) => code(gateway.address)],
           ["State", (gateway) => stateLabel(GATEWAY_ICONS[gateway.state], gateway.state)],
-          ["Shards", (gateway) => gateway.shards.join(", ") || "none", "text"],
+          ["Role", (gateway) => gateway.role],
+          ["Log position", (gateway) => count(gateway.position)],
+          ["Lag", (gateway) => count(gateway.lag)],
           ["Problem", (gateway) => gateway.problem, "text"],
         ],
         "This gateway has not joined the cluster yet.",
       ),
-    ),
-    panel(
-      "Shards",
-      null,
-      table("Shards", shards, (shard) => `shard ${shard.index}`, [
-        ["Shard", (shard) => shardLink(shard.index)],
-        ["Owner", (shard) => shard.owner ?? stateLabel("broken", "none")],
-        ["Standby", (shard) => shard.standby],
-        ["Log position", (shard) => count(shard.position)],
-        ["Standby lag", (shard) => count(shard.lag)],
-        ["Problem", (shard) => shard.problem, "text"],
-      ]),
     ),
   ];
 }
