@@ -9,21 +9,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is unreachable"
       - alert: WeidaGatewayNotReady
-        # The standby of a cluster with one shard is never ready.
+        # The standby of a cluster is never ready.
         expr: >-
           weida_gateway_ready == 0 and weida_gateway_draining == 0
-          unless on (instance) (weida_gateway_cluster_shards_owned == 0
-            and on (instance) count by (instance) (weida_gateway_cluster_lag_records) == 1)
+          unless on (instance) weida_gateway_cluster_active == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is not ready; see /readyz?verbose"
-      - alert: WeidaGatewayShardUnowned
-        expr: max by (job) (weida_gateway_cluster_shards_unowned and weida_gateway_cluster_log_available == 1) > 0
+      - alert: WeidaGatewayNoneActive
+        expr: min by (job) (weida_gateway_cluster_has_active and weida_gateway_cluster_log_available == 1) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "shards without an owner: {{ $value }}; see weida-gateway cluster status"
+          summary: "the cluster has no active gateway; see weida-gateway cluster status"
       - alert: WeidaGatewayClusterLogUnavailable
         expr: weida_gateway_cluster_log_available == 0
         for: 1m

@@ -30,20 +30,17 @@ tests:
       # A single not-ready sample must not fire the alert.
       - eval_time: 2m
         alertname: WeidaGatewayNotReady
-  # "a" is the standby of one shard. "b" has two shards, and is cut off from JetStream.
+  # "a" is a standby. "b" is active, and is cut off from JetStream.
   - interval: 1m
     input_series:
       - { series: 'weida_gateway_ready{instance="a"}', values: 0x5 }
       - { series: 'weida_gateway_ready{instance="b"}', values: 0x5 }
       - { series: 'weida_gateway_draining{instance="a"}', values: 0x5 }
       - { series: 'weida_gateway_draining{instance="b"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_shards_owned{instance="a"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_shards_owned{instance="b"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_lag_records{instance="a", shard="0"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_lag_records{instance="b", shard="0"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_lag_records{instance="b", shard="1"}', values: 0x5 }
-      - { series: 'weida_gateway_cluster_shards_unowned{instance="a"}', values: 0 0 0 1x2 }
-      - { series: 'weida_gateway_cluster_shards_unowned{instance="b"}', values: 2x5 }
+      - { series: 'weida_gateway_cluster_active{instance="a"}', values: 0x5 }
+      - { series: 'weida_gateway_cluster_active{instance="b"}', values: 1x5 }
+      - { series: 'weida_gateway_cluster_has_active{instance="a"}', values: 1 1 1 0x2 }
+      - { series: 'weida_gateway_cluster_has_active{instance="b"}', values: 0x5 }
       - { series: 'weida_gateway_cluster_log_available{instance="a"}', values: 1x5 }
       - { series: 'weida_gateway_cluster_log_available{instance="b"}', values: 0x5 }
     alert_rule_test:
@@ -58,12 +55,12 @@ tests:
           - exp_labels: { severity: critical, instance: b }
             exp_annotations: { summary: "b cannot use the cluster's JetStream streams" }
       - eval_time: 3m
-        alertname: WeidaGatewayShardUnowned
+        alertname: WeidaGatewayNoneActive
       - eval_time: 4m
-        alertname: WeidaGatewayShardUnowned
+        alertname: WeidaGatewayNoneActive
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: "shards without an owner: 1; see weida-gateway cluster status" }
+            exp_annotations: { summary: "the cluster has no active gateway; see weida-gateway cluster status" }
   # "a" fills slowly, "b" quickly, and "c" rejects a large message.
   - interval: 1m
     input_series:
