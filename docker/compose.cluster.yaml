@@ -1,4 +1,4 @@
-# Three gateways with six shards on three NATS servers, behind HAProxy.
+# An active gateway and a standby on three NATS servers, behind HAProxy.
 # See docs/cluster-containers.md.
 #
 #   docker compose -f docker/compose.cluster.yaml up
@@ -54,12 +54,6 @@ services:
     hostname: gateway-2
     environment:
       WEIDA_GATEWAY__GATEWAY__DATA_DIR: /var/lib/weida-gateway/2
-
-  gateway-3:
-    <<: *gateway
-    hostname: gateway-3
-    environment:
-      WEIDA_GATEWAY__GATEWAY__DATA_DIR: /var/lib/weida-gateway/3
 
   nats-1:
     <<: *nats

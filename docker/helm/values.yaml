@@ -41,13 +41,13 @@ prometheusRule:
 networkPolicy:
   enabled: false
 
-# Runs several gateways on NATS JetStream; see docs/cluster-containers.md. The chart adds
-# `[cluster]` and `identity.key_file` to the configuration. `secret` must contain `identity.key`.
+# Runs an active gateway and standbys on NATS JetStream; see docs/cluster-containers.md. The chart
+# adds `[cluster]` and `identity.key_file` to the configuration. `secret` must contain
+# `identity.key`. Needs Kubernetes 1.30.
 cluster:
   enabled: false
   name: ""                 # defaults to the release name
-  replicas: 3              # the number of gateways
-  shards: 6                # 1 is active/standby, and needs Kubernetes 1.30
+  replicas: 2              # the number of gateways
   # A `[[broker]]` in the configuration, for your own NATS servers. If empty, the chart runs three.
   broker: ""
   nats:

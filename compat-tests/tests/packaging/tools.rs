@@ -135,19 +135,19 @@ fn chart_renders_a_cluster() {
         let values = format!("cluster.enabled=true,networkPolicy.enabled=true,{values}");
         render(&[&CONFIG[..], &["--set", &values]].concat())
     };
-    let sharded = render_with("secret=key").unwrap();
-    assert_eq!(sharded.matches("kind: PodDisruptionBudget").count(), 2);
-    assert_nats_accepts(&embedded_file(&sharded, "nats.conf"));
+    let bundled = render_with("secret=key").unwrap();
+    assert_eq!(bundled.matches("kind: PodDisruptionBudget").count(), 1);
+    assert_nats_accepts(&embedded_file(&bundled, "nats.conf"));
     let main = docker().join("kubernetes/gateway.toml");
-    assert_gateway_accepts(&main, &embedded_file(&sharded, "cluster.toml"));
+    assert_gateway_accepts(&main, &embedded_file(&bundled, "cluster.toml"));
 
     // Standbys are never ready, so nothing may wait for them.
-    let standbys = render_with("secret=key,cluster.shards=1,cluster.broker=own").unwrap();
+    let standbys = render_with("secret=key,cluster.broker=own").unwrap();
     assert!(standbys.contains("maxUnavailable: 100%"));
     assert!(!standbys.contains("PodDisruptionBudget") && !standbys.contains("StatefulSet"));
     let own = "\n[[broker]]\nname = 'own'\nurl = 'nats://own'";
     assert_gateway_accepts(&main, &(embedded_file(&standbys, "cluster.toml") + own));
-    assert_valid(&(sharded + &standbys));
+    assert_valid(&(bundled + &standbys));
 
     let error = render_with("secret=").unwrap_err().to_string();
     assert!(error.contains("identity.key"), "{error}");

@@ -31,10 +31,7 @@ podAntiAffinity:
 [cluster]
 name = {{ .Values.cluster.name | default .Release.Name | replace "." "-" | quote }}
 broker = {{ .Values.cluster.broker | default "cluster-store" | quote }}
-shards = {{ int .Values.cluster.shards }}
-{{- if gt (int .Values.cluster.shards) 1 }}
 bind = "0.0.0.0:7444"
-{{- end }}
 
 [identity]
 key_file = "/run/secrets/gateway/identity.key"

@@ -1,5 +1,7 @@
 {{- $cluster := .Values.cluster.enabled }}
-{{- $standbys := and $cluster (eq (int .Values.cluster.shards) 1) -}}
+{{- if and $cluster (not .Values.secret) }}
+{{- fail "a cluster needs `secret`: a Secret with the gateways' identity.key" }}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -41,18 +43,12 @@ spec:
   {{- if not $cluster }}
   replicas: 1
   serviceName: {{ include "name" . }}
-  {{- else if $standbys }}
+  {{- else }}
   replicas: {{ .Values.cluster.replicas }}
   # A standby is never ready, so an update cannot wait for one. It replaces all pods at once, and
   # the old ones keep serving in their preStop hook while the new ones start.
   strategy:
     rollingUpdate: { maxSurge: 100%, maxUnavailable: 100% }
-  {{- else }}
-  replicas: {{ .Values.cluster.replicas }}
-  # Gives the shards time to move before the next gateway is replaced.
-  minReadySeconds: 10
-  strategy:
-    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
   {{- end }}
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
@@ -66,7 +62,7 @@ spec:
         checksum/cluster: {{ include "cluster.toml" . | sha256sum }}
         {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 30 0 $standbys) }}
+      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 30 0 $cluster) }}
       automountServiceAccountToken: false
       {{- if $cluster }}
       affinity: {{- include "antiAffinity" (include "labels" .) | nindent 8 }}
@@ -90,7 +86,7 @@ spec:
             - { name: {{ .name }}, containerPort: {{ .port }}, protocol: {{ .protocol }} }
             {{- end }}
             - { name: admin, containerPort: 7480, protocol: TCP }
-          {{- if $standbys }}
+          {{- if $cluster }}
           lifecycle:
             preStop: { sleep: { seconds: 30 } }
           {{- end }}
@@ -105,7 +101,7 @@ spec:
             timeoutSeconds: 3
           readinessProbe:
             exec: { command: [/weida-gateway, status, --ready] }
-            periodSeconds: {{ ternary 1 5 $standbys }}
+            periodSeconds: {{ ternary 1 5 $cluster }}
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
