@@ -23,7 +23,7 @@ group workers "gateways that share a group, consumer, queue or subscription" "ka
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
-group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy node chromium"
+group tools "Helm chart, Compose files, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
 group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq mq-bridge kafka"

@@ -56,3 +56,17 @@ cluster:
     storageSize: 20Gi
     resources:
       requests: { cpu: 100m, memory: 256Mi }
+
+# Runs independent gateways behind HAProxy, which picks one by the MQTT client ID; see
+# docs/scaling.md. `ports` must have one named `mqtt`. The chart runs no broker for a fleet.
+fleet:
+  enabled: false
+  replicas: 3              # the number of gateways; changing it moves devices
+  haproxy:
+    image: docker.io/library/haproxy:lts
+    replicas: 2
+    maxConnections: 30000  # of each replica
+    # A Secret of type kubernetes.io/tls. With it, devices use TLS on port 8883 instead of 1883.
+    tlsSecret: ""
+    resources:
+      requests: { cpu: 100m, memory: 256Mi }

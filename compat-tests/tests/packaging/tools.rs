@@ -1,4 +1,4 @@
-//! The Helm chart, the Compose cluster, the book and the workflows, checked with their own tools.
+//! The Helm chart, the Compose files, the book and the workflows, checked with their own tools.
 
 mod book;
 
@@ -158,8 +158,92 @@ fn files_of_the_compose_cluster_are_valid() {
     let folder = docker().join("cluster");
     assert_gateway_accepts(&folder.join("gateway.toml"), "");
     assert_nats_accepts(&std::fs::read_to_string(folder.join("nats.conf")).unwrap());
+    assert_haproxy_accepts(&std::fs::read_to_string(folder.join("haproxy.cfg")).unwrap());
+}
+
+fn assert_haproxy_accepts(config: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("{config}\n")).unwrap();
     let mut haproxy = Command::new("/usr/sbin/haproxy");
-    output(haproxy.args(["-c", "-f"]).arg(folder.join("haproxy.cfg"))).unwrap();
+    output(haproxy.args(["-c", "-f"]).arg(file.path())).unwrap();
+}
+
+#[test]
+fn files_of_the_compose_fleet_are_valid() {
+    let folder = docker().join("fleet");
+    assert_gateway_accepts(&folder.join("jetstream.toml"), "");
+    assert_gateway_accepts(&folder.join("kafka.toml"), "");
+    let haproxy = std::fs::read_to_string(folder.join("haproxy.cfg")).unwrap();
+    assert_haproxy_accepts(&haproxy);
+    let compose = std::fs::read_to_string(docker().join("compose.fleet.yaml")).unwrap();
+    for number in 1..=3 {
+        let address = format!("10.203.84.10{number}");
+        assert!(haproxy.contains(&format!("server gateway-{number} {address}:")));
+        assert!(compose.contains(&format!("ipv4_address: {address}\n")));
+    }
+}
+
+fn render_fleet(values: &str) -> Result<String, Box<dyn Error>> {
+    let values = format!("fleet.enabled=true,{values}");
+    render(&[
+        "--set-file",
+        "config=fleet/jetstream.toml",
+        "--set",
+        &values,
+    ])
+}
+
+/// Returns the lines of a fleet's `haproxy.cfg` between its `bind` and its first server.
+fn balancing_rules(config: &str) -> &str {
+    let (_, rest) = config.split_once("bind :1883\n").unwrap();
+    rest.split_once("server gateway-").unwrap().0
+}
+
+#[test]
+fn chart_renders_a_fleet() {
+    let rendered = render_fleet("fleet.replicas=4,networkPolicy.enabled=true").unwrap();
+    assert_valid(&rendered);
+    assert!(rendered.contains("replicas: 4\n"));
+    assert!(rendered.contains("volumeClaimTemplates"));
+    assert!(!rendered.contains("[cluster]"));
+    let haproxy = embedded_file(&rendered, "haproxy.cfg") + "\n";
+    for index in 0..4 {
+        let name = format!("plant-weida-gateway-{index}");
+        assert!(rendered.contains(&format!("kind: Service\nmetadata:\n  name: {name}\n")));
+        assert!(rendered.contains(&format!("pod-name: {name}\n")));
+        assert!(haproxy.contains(&format!(" {name}:1883 id {} weight 100\n", index + 1)));
+    }
+    // The tests of a running fleet use this file.
+    let tested = std::fs::read_to_string(docker().join("fleet/haproxy.cfg")).unwrap();
+    assert_eq!(balancing_rules(&haproxy), balancing_rules(&tested));
+
+    for (values, expected) in [
+        ("cluster.enabled=true,secret=key", "set only one of"),
+        ("ports[0].name=other", "an entry named `mqtt`"),
+    ] {
+        let error = render_fleet(values).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn chart_renders_a_fleet_with_tls() {
+    let rendered = render_fleet("fleet.haproxy.tlsSecret=certificate").unwrap();
+    assert_valid(&rendered);
+    let folder = tempfile::tempdir().unwrap();
+    let server = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    for (name, pem) in [
+        ("server.pem", server.cert.pem()),
+        ("server.pem.key", server.signing_key.serialize_pem()),
+    ] {
+        assert!(rendered.contains(&format!("path: {name} ")));
+        std::fs::write(folder.path().join(name), pem).unwrap();
+    }
+    let haproxy = embedded_file(&rendered, "haproxy.cfg")
+        .replace("/run/secrets/tls", folder.path().to_str().unwrap())
+        .replace("plant-weida-gateway-", "127.0.1.");
+    assert!(haproxy.contains("bind :8883 ssl"));
+    assert_haproxy_accepts(&haproxy);
 }
 
 #[test]

@@ -53,8 +53,13 @@ fn images_use_the_pinned_rust_version() {
 /// The image is in no registry, so a pull could only fetch an unrelated image of that name.
 #[test]
 fn compose_never_pulls_the_gateway_image() {
-    let compose = read("docker/compose.yaml") + &read("docker/compose.cluster.yaml");
+    let files = [
+        "docker/compose.yaml",
+        "docker/compose.cluster.yaml",
+        "docker/compose.fleet.yaml",
+    ];
+    let compose = files.map(read).concat();
     let local = Regex::new(r"image: weida-gateway:local\s+pull_policy: never").unwrap();
-    assert_eq!(compose.matches("image: weida-gateway").count(), 3);
-    assert_eq!(local.find_iter(&compose).count(), 3);
+    assert_eq!(compose.matches("image: weida-gateway").count(), 4);
+    assert_eq!(local.find_iter(&compose).count(), 4);
 }

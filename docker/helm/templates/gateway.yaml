@@ -1,4 +1,8 @@
 {{- $cluster := .Values.cluster.enabled }}
+{{- $fleet := .Values.fleet.enabled }}
+{{- if and $cluster $fleet }}
+{{- fail "set only one of `cluster.enabled` and `fleet.enabled`" }}
+{{- end }}
 {{- if and $cluster (not .Values.secret) }}
 {{- fail "a cluster needs `secret`: a Secret with the gateways' identity.key" }}
 {{- end -}}
@@ -21,6 +25,11 @@ metadata:
   annotations: {{- toYaml .Values.service.annotations | nindent 4 }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if $fleet }}
+  selector: {{- include "haproxy.labels" . | nindent 4 }}
+  ports:
+    - { name: mqtt, port: {{ include "haproxy.port" . }}, targetPort: mqtt }
+  {{- else }}
   selector: {{- include "labels" . | nindent 4 }}
   ports:
     {{- range .Values.ports }}
@@ -33,6 +42,7 @@ spec:
       port: 7480
       protocol: TCP
       targetPort: admin
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: {{ ternary "Deployment" "StatefulSet" $cluster }}
@@ -40,7 +50,12 @@ metadata:
   name: {{ include "name" . }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
-  {{- if not $cluster }}
+  {{- if $fleet }}
+  replicas: {{ .Values.fleet.replicas }}
+  serviceName: {{ include "name" . }}
+  # A gateway that is not ready must not keep the others from starting.
+  podManagementPolicy: Parallel
+  {{- else if not $cluster }}
   replicas: 1
   serviceName: {{ include "name" . }}
   {{- else }}
@@ -64,7 +79,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 30 0 $cluster) }}
       automountServiceAccountToken: false
-      {{- if $cluster }}
+      {{- if or $cluster $fleet }}
       affinity: {{- include "antiAffinity" (include "labels" .) | nindent 8 }}
       {{- end }}
       securityContext:

@@ -5,6 +5,10 @@ metadata:
   name: {{ include "name" . }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
+  {{- if .Values.fleet.enabled }}
+  # Each gateway has its own Service, which would otherwise be a job of its own.
+  jobLabel: app.kubernetes.io/name
+  {{- end }}
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
   endpoints:
