@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{NatsServer, NatsVersion, Process, eventually_some, free_address};
+use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
 
 use super::harness::BenchResult;
 
@@ -17,13 +16,6 @@ use super::harness::BenchResult;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The servers have this configuration whether or not clients use their MQTT listener.
 const SERVER_CONFIG: &str = "mqtt { host: 127.0.0.1, port: -1, stream_replicas: 3 }";
-
-/// The number of gateways and shards. Without gateways, clients connect to the servers.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Layout {
-    pub(crate) gateways: usize,
-    pub(crate) shards: usize,
-}
 
 /// A running cluster, killed on drop.
 pub(crate) struct Cluster {
@@ -39,20 +31,14 @@ pub(crate) struct Cluster {
 pub(crate) struct Usage {
     pub(crate) cpu_seconds: f64,
     pub(crate) resident_bytes: f64,
-}
-
-/// The totals of the shards' streams, for one replica.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LogSize {
-    pub(crate) records: f64,
-    /// The size of the records that have not been purged.
-    pub(crate) bytes: f64,
-    pub(crate) purged_records: f64,
+    /// The resident memory without the pages of files, which can be dropped at any time.
+    pub(crate) anonymous_bytes: f64,
 }
 
 impl Cluster {
-    /// Starts a cluster, and waits until its shards are balanced.
-    pub(crate) async fn start(layout: Layout, extra_config: &str) -> BenchResult<Self> {
+    /// Starts a cluster, and waits until a gateway is active. Without gateways, clients connect to
+    /// the servers.
+    pub(crate) async fn start(gateways: usize) -> BenchResult<Self> {
         let servers = NatsServer::start_cluster(NatsVersion::Current, 3, SERVER_CONFIG).await;
         let mut cluster = Self {
             listeners: Vec::new(),
@@ -60,7 +46,7 @@ impl Cluster {
             servers,
             dir: tempfile::tempdir()?,
         };
-        if layout.gateways == 0 {
+        if gateways == 0 {
             cluster.listeners = cluster.servers.iter().map(mqtt_address).collect();
             return Ok(cluster);
         }
@@ -68,34 +54,31 @@ impl Cluster {
         let mut init = tokio::process::Command::new(super::program::gateway());
         init.args(["identity", "init", "--key-file"]).arg(&key);
         assert!(init.output().await?.status.success());
-        let mut admins = Vec::new();
-        for _ in 0..layout.gateways {
-            admins.push(cluster.add_gateway(layout, &key, extra_config).await?);
+        let mut addresses = Vec::new();
+        for _ in 0..gateways {
+            addresses.push(cluster.add_gateway(&key).await?);
         }
         let deadline = Instant::now() + TIMEOUT;
-        while !is_balanced(&admins, layout.shards).await {
+        loop {
+            for &(mqtt, admin) in &addresses {
+                if is_ready(admin).await.unwrap_or(false) {
+                    cluster.listeners.push(mqtt);
+                    return Ok(cluster);
+                }
+            }
             if Instant::now() > deadline || !cluster.gateways.iter_mut().all(Process::is_running) {
                 let logs = Vec::from_iter(cluster.gateways.iter().map(Process::stderr));
-                return Err(format!("the shards are not balanced: {logs:#?}").into());
+                return Err(format!("no gateway is active: {logs:#?}").into());
             }
             sleep(Duration::from_millis(100)).await;
         }
-        Ok(cluster)
     }
 
-    /// Starts a gateway, and returns its admin address.
-    async fn add_gateway(
-        &mut self,
-        Layout { shards, .. }: Layout,
-        key: &Path,
-        extra_config: &str,
-    ) -> BenchResult<SocketAddr> {
-        let (mqtt, admin) = (free_address(), free_address());
+    /// Starts a gateway, and returns its MQTT and admin addresses.
+    async fn add_gateway(&mut self, key: &Path) -> BenchResult<(SocketAddr, SocketAddr)> {
+        let mqtt = free_address();
+        let admin = free_address();
         let urls = Vec::from_iter(self.servers.iter().map(NatsServer::url));
-        let bind = match shards {
-            1 => "",
-            _ => r#"bind = "127.0.0.1:0""#,
-        };
         let config = format!(
             r##"
 gateway.data_dir = "{port}"
@@ -107,8 +90,7 @@ limits.new_connections_per_second = 1000000
 [cluster]
 name = "bench"
 broker = "nats"
-shards = {shards}
-{bind}
+bind = "127.0.0.1:0"
 
 [[broker]]
 name = "nats"
@@ -126,7 +108,7 @@ max_sessions = 12000
 principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
-{extra_config}"##,
+"##,
             port = mqtt.port()
         );
         let file = self.dir.path().join(format!("{}.toml", mqtt.port()));
@@ -135,35 +117,13 @@ subscribe = ["#"]
             .args(["run", "--log", "warn", "--config"])
             .arg(file);
         self.gateways.push(gateway.spawn().await?);
-        self.listeners.push(mqtt);
-        Ok(admin)
+        Ok((mqtt, admin))
     }
 
     /// Returns the usage of all gateways and of all servers.
     pub(crate) fn usage(&self) -> BenchResult<[Usage; 2]> {
         let servers = self.servers.iter().map(|server| &server.process);
         Ok([total_usage(&self.gateways)?, total_usage(servers)?])
-    }
-
-    pub(crate) async fn log_size(&self) -> BenchResult<LogSize> {
-        let client = async_nats::connect(self.servers[0].url()).await?;
-        let list = || async {
-            let reply = client.request("$JS.API.STREAM.LIST", "".into()).await;
-            let reply: Value = serde_json::from_slice(&reply.ok()?.payload).ok()?;
-            let streams = reply["streams"].as_array().cloned();
-            streams.filter(|_| reply["missing"].is_null())
-        };
-        let streams = eventually_some(list, TIMEOUT).await;
-        let mut size = LogSize::default();
-        for stream in streams.ok_or("JetStream does not list its streams")? {
-            if stream["config"]["name"] != "WEIDA_MEMBERS_bench" {
-                let number = |key: &str| stream["state"][key].as_f64().unwrap();
-                size.records += number("last_seq");
-                size.bytes += number("bytes");
-                size.purged_records += number("last_seq") - number("messages");
-            }
-        }
-        Ok(size)
     }
 }
 
@@ -183,30 +143,18 @@ fn mqtt_address(server: &NatsServer) -> SocketAddr {
     found.unwrap().1.trim().parse().unwrap()
 }
 
-/// Returns whether every gateway is ready and serves its share of the shards.
-async fn is_balanced(admins: &[SocketAddr], shards: usize) -> bool {
-    for admin in admins {
-        let mut owned = 0;
-        for shard in 0..shards {
-            owned += usize::from(serves(*admin, shard).await.unwrap_or(false));
-        }
-        if owned != shards / admins.len() {
-            return false;
-        }
-    }
-    true
-}
-
-async fn serves(admin: SocketAddr, shard: usize) -> std::io::Result<bool> {
+async fn is_ready(admin: SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(admin).await?;
-    let request = format!("GET /readyz?shard={shard} HTTP/1.1\r\nhost: {admin}\r\n\r\n");
+    let request = format!("GET /readyz HTTP/1.1\r\nhost: {admin}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut status = [0; 12];
     stream.read_exact(&mut status).await?;
     Ok(status.ends_with(b" 200"))
 }
 
-fn total_usage<'a>(processes: impl IntoIterator<Item = &'a Process>) -> BenchResult<Usage> {
+pub(crate) fn total_usage<'a>(
+    processes: impl IntoIterator<Item = &'a Process>,
+) -> BenchResult<Usage> {
     const TICKS_PER_SECOND: f64 = 100.0;
     let mut total = Usage::default();
     for process in processes {
@@ -217,6 +165,10 @@ fn total_usage<'a>(processes: impl IntoIterator<Item = &'a Process>) -> BenchRes
             total.cpu_seconds += ticks.parse::<f64>()? / TICKS_PER_SECOND;
         }
         total.resident_bytes += process.resident_bytes()? as f64;
+        let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
+        let (_, rest) = status.split_once("RssAnon:").unwrap();
+        let kib: f64 = rest.split_whitespace().next().unwrap().parse()?;
+        total.anonymous_bytes += kib * 1024.0;
     }
     Ok(total)
 }

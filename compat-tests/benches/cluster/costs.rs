@@ -1,160 +1,190 @@
-//! Measures what each operation costs the gateways, the servers and the log.
+//! Measures what a device, a reading and a command cost a fleet of independent gateways.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, sleep, timeout};
 use weida_testkit::{NatsServer, NatsVersion};
 
-use super::cluster::{Cluster, Layout, LogSize, Usage};
-use super::devices::{self, Device};
+use super::client::{ArrivalCounter, count_packets};
+use super::cluster::{TIMEOUT, Usage, total_usage};
+use super::devices::{self, Device, PAYLOAD, PUBLISH};
+use super::fleet::{self, Balancer, Member};
 use super::harness::BenchResult;
 use super::nats::NatsClient;
 use super::plan::Sizes;
-use super::traffic::{Destination, Traffic};
 
-/// The numbers of gateways and shards. The first layout shows the cost without sharding.
-const LAYOUTS: [(usize, usize); 4] = [(1, 1), (1, 6), (2, 6), (3, 6)];
-/// Messages per second. The rate is fixed, because a higher one puts more messages in each record.
-const RATE: u32 = 1000;
-/// The first topic level of each subscription of a client.
-const LEVELS: [&str; 4] = ["cmd", "config", "firmware", "time"];
+/// The time between messages. It is fixed, because batching makes a message cheaper at a high rate.
+const TICK: Duration = Duration::from_millis(1);
 
 /// Prints a Markdown table, one row as soon as it is measured.
 pub(crate) async fn print(sizes: Sizes) -> BenchResult {
     println!(
-        "\n| Gateways | Shards | Operation | Per second | Gateway CPU, µs | Server CPU, µs \
-         | Log records | Log bytes | Gateway memory, bytes |\n{}|",
-        "| --- ".repeat(9)
+        "\n| Gateways | Operation | Per second | All gateways, µs | HAProxy, µs | NATS, µs \
+         | Gateway memory, bytes | HAProxy memory, bytes |\n{}|",
+        "| --- ".repeat(8)
     );
-    let count = if sizes.is_smoke { 1 } else { LAYOUTS.len() };
-    for (gateways, shards) in LAYOUTS.into_iter().take(count) {
-        Box::pin(measure(Layout { gateways, shards }, sizes)).await?;
+    let counts: &[usize] = if sizes.is_smoke { &[2] } else { &[1, 2, 4] };
+    for &gateways in counts {
+        Box::pin(measure(gateways, sizes)).await?;
     }
     Ok(())
 }
 
-async fn measure(layout: Layout, sizes: Sizes) -> BenchResult {
-    // The route has its own server, whose CPU time is not counted.
-    let target = NatsServer::start(NatsVersion::Current).await;
-    let creator = NatsClient::connect(target.port).await?;
-    creator.create_stream("plant").await?;
-    let route = format!(
-        r#"
-[[broker]]
-name = "target"
-url = "{}"
+async fn measure(gateways: usize, sizes: Sizes) -> BenchResult {
+    let mut fleet = Fleet::start(gateways).await?;
+    let count = sizes.idle_clients.div_ceil(2);
+    let ticks = sizes.window.div_duration_f64(TICK) as usize;
 
-[[route]]
-name = "readings"
-from = {{ listener = "devices", topic = "plant/#" }}
-to = {{ broker = "target", expect_stream = "plant" }}
-"#,
-        target.url()
-    );
-    let cluster = &Cluster::start(layout, &route).await?;
-    let start = || Meter::start(cluster, layout, sizes.window / 2);
-    let connect = |number| async move { Ok(Device::connect(cluster, number, false).await) };
+    let start = fleet.sample()?;
+    let mut devices = devices::connect_all(&[fleet.balancer.address], 0..count, true).await?;
+    fleet.print_row("new device", count, &start)?;
+    // The gateways release the buffers of idle connections.
+    sleep(sizes.window / 2).await;
 
-    // The first clients cause one-time allocations.
-    let (count, others) = (sizes.idle_clients / 2, 2 * sizes.publishers);
-    let _first = devices::for_each(count..count + others, connect).await?;
-    sleep(sizes.window / 3).await;
-    let meter = start().await?;
-    sleep(sizes.window).await;
-    let seconds = meter.time.elapsed().as_secs_f64();
-    meter.print("idle second", seconds, false).await?;
+    let start = fleet.sample()?;
+    timeout(sizes.window + TIMEOUT, send_readings(&mut devices, ticks)).await??;
+    fleet.print_row("reading", ticks, &start)?;
 
-    let meter = start().await?;
-    let mut clients = devices::for_each(0..count, connect).await?;
-    meter.print("new session", count as f64, true).await?;
-
-    let meter = start().await?;
-    for level in LEVELS {
-        clients = devices::for_each(clients, |device| device.subscribe(level)).await?;
+    let arrived = Arc::new(ArrivalCounter::default());
+    let mut receivers = JoinSet::new();
+    for device in devices {
+        let (reading, writing) = device.halves;
+        receivers.spawn(count_packets(
+            reading,
+            Some(writing),
+            PUBLISH,
+            arrived.clone(),
+        ));
     }
-    let subscriptions = (count * LEVELS.len()) as f64;
-    meter.print("subscription", subscriptions, true).await?;
-
-    let meter = start().await?;
-    clients = devices::for_each(clients, Device::retain).await?;
-    meter
-        .print("new retained topic", count as f64, true)
+    let start = fleet.sample()?;
+    fleet
+        .send_commands((0..count).cycle().take(ticks), 1)
         .await?;
+    timeout(TIMEOUT, arrived.wait_for(ticks as u64)).await?;
+    fleet.print_row("command to a connected device", ticks, &start)?;
 
-    let meter = start().await?;
-    let _clients = devices::for_each(clients, |device| device.reconnect(cluster)).await?;
-    meter.print("reconnect", count as f64, false).await?;
+    receivers.shutdown().await;
+    sleep(sizes.window / 2).await;
+    let start = fleet.sample()?;
+    fleet
+        .send_commands((0..count).cycle().take(ticks), 1)
+        .await?;
+    fleet.print_row("command to a sleeping device", ticks, &start)?;
 
-    let mut first = count;
-    for (name, destination) in [
-        ("message to a client", Destination::Client),
-        ("message to an offline client", Destination::Queue),
-        ("message to a route", Destination::Route(target.port)),
-        ("retained message", Destination::Retained),
-    ] {
-        first += others;
-        let devices = (first, sizes.publishers);
-        let mut traffic = Traffic::start(cluster, destination, devices, Some(RATE)).await?;
-        sleep(sizes.window / 3).await;
-        let (meter, before) = (start().await?, traffic.arrived()?);
-        sleep(sizes.window).await;
-        let messages = traffic.arrived()? - before;
-        meter.print(name, messages, false).await?;
+    // A gateway of a large fleet skips far more commands than it delivers.
+    for per_tick in [1, 5] {
+        let commands = ticks * per_tick;
+        let strangers = (count..2 * count).cycle().take(commands);
+        let start = fleet.sample()?;
+        fleet.send_commands(strangers, per_tick).await?;
+        fleet.print_row("command that every gateway skips", commands, &start)?;
     }
     Ok(())
 }
 
-/// The readings at the start of a measurement.
-struct Meter<'a> {
-    cluster: &'a Cluster,
-    layout: Layout,
-    /// The time for the gateways to return unused memory to the system.
-    settle_time: Duration,
-    log: LogSize,
-    usage: [Usage; 2],
-    time: Instant,
+/// Sends `count` readings from the devices in turn, and waits for their PUBACKs.
+async fn send_readings(devices: &mut [Device], count: usize) -> BenchResult {
+    let turns = (0..devices.len()).cycle().take(count);
+    let mut ticks = interval(TICK);
+    for (index, id) in turns.clone().zip((1..=u16::MAX).cycle()) {
+        ticks.tick().await;
+        let mut packet = Vec::new();
+        devices::put_publish(&mut packet, &format!("readings/{index}"), id);
+        devices[index].halves.1.write_all(&packet).await?;
+    }
+    for index in turns {
+        devices[index].halves.0.read_u32().await?;
+    }
+    Ok(())
 }
 
-impl<'a> Meter<'a> {
-    async fn start(
-        cluster: &'a Cluster,
-        layout: Layout,
-        settle_time: Duration,
-    ) -> BenchResult<Self> {
+/// The programs of `docker/compose.fleet.yaml`.
+struct Fleet {
+    balancer: Balancer,
+    members: Vec<Member>,
+    server: NatsServer,
+    commands_sent: usize,
+}
+
+/// The resources that a [`Fleet`] has used up to `time`.
+struct Sample {
+    time: Instant,
+    gateways: Usage,
+    balancer: Usage,
+    server: Usage,
+}
+
+impl Fleet {
+    async fn start(gateways: usize) -> BenchResult<Self> {
+        let server = NatsServer::start(NatsVersion::Current).await;
+        for stream in ["READINGS", "COMMANDS"] {
+            let client = NatsClient::connect(server.port).await?;
+            client.create_stream(stream, &stream.to_lowercase()).await?;
+        }
+        let config = fleet::jetstream_config(&server.url());
+        let mut members = Vec::new();
+        for _ in 0..gateways {
+            members.push(Member::start(super::program::gateway(), &config).await);
+        }
         Ok(Self {
-            cluster,
-            layout,
-            settle_time,
-            log: Box::pin(cluster.log_size()).await?,
-            usage: cluster.usage()?,
-            time: Instant::now(),
+            balancer: Balancer::start(&members).await,
+            members,
+            server,
+            commands_sent: 0,
         })
     }
 
-    /// Prints the cost of one of the `count` operations since the start.
-    async fn print(self, operation: &str, count: f64, keeps_memory: bool) -> BenchResult {
-        let (usage, seconds) = (self.cluster.usage()?, self.time.elapsed().as_secs_f64());
-        let log = Box::pin(self.cluster.log_size()).await?;
-        let [gateway_cpu, server_cpu] = [0, 1]
-            .map(|group| 1e6 * (usage[group].cpu_seconds - self.usage[group].cpu_seconds) / count);
-        let growth = |is_known: bool, difference: f64| match is_known {
-            true => format!("{:.0}", difference / count),
-            false => "–".to_owned(),
-        };
-        let was_purged = log.purged_records > self.log.purged_records;
-        if keeps_memory {
-            sleep(self.settle_time).await;
+    /// Sends a command to each of `devices`, and waits until every gateway has processed them.
+    async fn send_commands(
+        &mut self,
+        devices: impl Iterator<Item = usize>,
+        per_tick: usize,
+    ) -> BenchResult {
+        let mut client = NatsClient::connect(self.server.port).await?;
+        let payload = str::from_utf8(&PAYLOAD)?;
+        let mut ticks = interval(TICK);
+        for batch in Vec::from_iter(devices).chunks(per_tick) {
+            ticks.tick().await;
+            for number in batch {
+                client.queue(&format!("commands.{number}"), payload);
+            }
+            client.flush().await?;
+            self.commands_sent += batch.len();
         }
-        let memory = self.cluster.usage()?[0].resident_bytes - self.usage[0].resident_bytes;
+        for member in &self.members {
+            member.wait_for_commands(self.commands_sent).await;
+        }
+        Ok(())
+    }
+
+    fn sample(&self) -> BenchResult<Sample> {
+        Ok(Sample {
+            time: Instant::now(),
+            gateways: total_usage(self.members.iter().map(|member| &member.process))?,
+            balancer: total_usage([&self.balancer.process])?,
+            server: total_usage([&self.server.process])?,
+        })
+    }
+
+    /// Prints the CPU time and the growth in memory for one of `count` operations since `start`.
+    fn print_row(&self, operation: &str, count: usize, start: &Sample) -> BenchResult {
+        let end = self.sample()?;
+        let count = count as f64;
+        let micros = |start: Usage, end: Usage| 1e6 * (end.cpu_seconds - start.cpu_seconds) / count;
+        let bytes =
+            |start: Usage, end: Usage| (end.anonymous_bytes - start.anonymous_bytes) / count;
         println!(
-            "| {} | {} | {operation} | {:.0} | {gateway_cpu:.0} | {server_cpu:.0} | {:.2} | {} \
-             | {} |",
-            self.layout.gateways,
-            self.layout.shards,
-            count / seconds,
-            (log.records - self.log.records) / count,
-            growth(!was_purged, log.bytes - self.log.bytes),
-            growth(keeps_memory, memory),
+            "| {} | {operation} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} |",
+            self.members.len(),
+            count / (end.time - start.time).as_secs_f64(),
+            micros(start.gateways, end.gateways),
+            micros(start.balancer, end.balancer),
+            micros(start.server, end.server),
+            bytes(start.gateways, end.gateways),
+            bytes(start.balancer, end.balancer),
         );
         Ok(())
     }

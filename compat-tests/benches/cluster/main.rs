@@ -1,17 +1,22 @@
-//! Compares a gateway cluster with nats-server's own MQTT listener, on three servers with three
-//! replicas. Then prints the costs of a message, a client and a reconnect with 1, 2 and 3 gateways.
+//! Compares an active/standby cluster with nats-server's own MQTT listener, on three servers with
+//! three replicas. Then prints the costs of a device, a reading and a command with 1, 2 and 4
+//! independent gateways behind HAProxy.
 //!
 //! ```text
 //! compat-tests/bench cluster [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--case costs` prints only the costs. `--operations N` sets the number of idle clients.
+//! `--case costs` prints only the costs. `--operations N` sets the number of idle clients. The
+//! fleet has half as many devices.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]
 mod client;
+#[expect(dead_code, reason = "shared with the tests")]
+#[path = "../../tests/shared/fleet.rs"]
+mod fleet;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/harness.rs"]
 mod harness;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use weida_compat_tests::figures::{BenchTarget, Better};
 
-use super::cluster::{Cluster, Layout, TIMEOUT};
+use super::cluster::{Cluster, TIMEOUT};
 use super::devices;
 use super::harness::{BenchResult, Case, Contender, Options};
-use super::traffic::{Destination, Traffic};
+use super::traffic::Traffic;
 
 /// The size of a run.
 #[derive(Debug, Clone, Copy)]
@@ -111,12 +111,12 @@ impl Sampler {
         contender: Contender,
     ) -> BenchResult<Option<f64>> {
         let (gateways, unreported) = match contender {
-            Contender::Ours => (3, &mut self.idle[0]),
+            Contender::Ours => (2, &mut self.idle[0]),
             Contender::Reference => (0, &mut self.idle[1]),
             Contender::Third => return Ok(None),
         };
-        let (name, shards) = (contender.as_str(), 6);
-        let start = || Box::pin(Cluster::start(Layout { gateways, shards }, ""));
+        let name = contender.as_str();
+        let start = || Box::pin(Cluster::start(gateways));
         match workload {
             Workload::Throughput => {
                 let cluster = start().await?;
@@ -139,8 +139,8 @@ impl Sampler {
 }
 
 async fn throughput(cluster: &Cluster, sizes: Sizes) -> BenchResult<f64> {
-    let devices = (sizes.idle_clients, sizes.publishers);
-    let mut traffic = Traffic::start(cluster, Destination::Client, devices, None).await?;
+    let mut traffic =
+        Traffic::start(&cluster.listeners, sizes.idle_clients, sizes.publishers).await?;
     sleep(sizes.window / 2).await;
     let (before, start) = (traffic.arrived()?, Instant::now());
     sleep(sizes.window).await;
@@ -152,7 +152,8 @@ async fn throughput(cluster: &Cluster, sizes: Sizes) -> BenchResult<f64> {
 async fn idle(cluster: &Cluster, name: &str, sizes: Sizes) -> BenchResult<[f64; 3]> {
     println!("  {name}: connecting {} sessions", sizes.idle_clients);
     let start = Instant::now();
-    let devices = devices::connect_within(cluster, 0..sizes.idle_clients, true, TIMEOUT).await;
+    let devices =
+        devices::connect_within(&cluster.listeners, 0..sizes.idle_clients, true, TIMEOUT).await;
     println!("  {name}: {} in {:.1?}", devices.len(), start.elapsed());
     sleep(sizes.window * 2).await;
     let (before, start) = (cluster.usage()?, Instant::now());

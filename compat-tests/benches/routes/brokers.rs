@@ -42,7 +42,7 @@ impl Brokers {
     async fn start(path: Path, kafka: &SharedKafka) -> Self {
         let nats = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(nats.port).await.unwrap();
-        client.create_stream("S").await.unwrap();
+        client.create_stream("S", "S").await.unwrap();
         let mosquitto = mosquitto::start("max_inflight_messages 1024\nset_tcp_nodelay true").await;
         let topic = match path {
             Path::MqttToKafka | Path::KafkaToStream => Some(kafka.new_topic().await),

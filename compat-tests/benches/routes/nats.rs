@@ -41,9 +41,9 @@ impl NatsClient {
         Ok(())
     }
 
-    /// Creates a stream on disk for the subjects below `name`.
-    pub(crate) async fn create_stream(mut self, name: &str) -> io::Result<()> {
-        let config = format!(r#"{{"name":"{name}","subjects":["{name}.>"],"max_msgs":100000}}"#);
+    /// Creates a stream on disk for the subjects below `prefix`.
+    pub(crate) async fn create_stream(mut self, name: &str, prefix: &str) -> io::Result<()> {
+        let config = format!(r#"{{"name":"{name}","subjects":["{prefix}.>"],"max_msgs":100000}}"#);
         let operations = format!(
             "SUB reply 1\r\nPUB $JS.API.STREAM.CREATE.{name} reply {}\r\n{config}\r\n",
             config.len()

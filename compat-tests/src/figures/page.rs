@@ -73,7 +73,7 @@ library. proton and fe2o3 are AMQP 1.0 client libraries.
 ";
 
 const CLUSTER: &str = "
-Three gateways with six shards on three NATS servers, compared with the MQTT listeners of three such
+An active gateway and a standby on three NATS servers, compared with the MQTT listeners of three such
 servers. Both keep three replicas, with the default `sync_interval`. 100 publishers each send 64 B
 payloads to one subscriber. The idle cases run once: each session is connected and has one
 subscription, and CPU use and memory are the totals of all gateways and servers.
