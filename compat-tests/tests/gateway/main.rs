@@ -27,6 +27,7 @@ mod outages;
 mod pairs;
 mod peer_loss;
 mod queues;
+#[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/raw_mqtt.rs"]
 mod raw_mqtt;
 mod reloads;

@@ -22,6 +22,40 @@ impl Client {
         client
     }
 
+    /// Connects with a persistent session, and also returns whether that session existed. Returns
+    /// `None` if the connection ends without a CONNACK.
+    pub(crate) async fn resume(port: u16, id: &str) -> Option<(Self, bool)> {
+        let mut client = Self(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+        let body = [encode_string("MQTT"), vec![4, 0, 0, 0], encode_string(id)];
+        client.send(&packet(0x10, &body.concat())).await;
+        let mut connack = [0; 4];
+        let read = tokio::time::timeout(TIMEOUT, client.0.read_exact(&mut connack));
+        read.await.expect("a response in time").ok()?;
+        assert_eq!(connack[3], 0, "{id} is refused");
+        Some((client, connack[2] == 1))
+    }
+
+    /// Sends DISCONNECT, and waits until the server closes the connection.
+    pub(crate) async fn disconnect(mut self) {
+        self.send(&[0xe0, 0]).await;
+        let mut rest = Vec::new();
+        let read = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut rest));
+        read.await.expect("a close in time").unwrap();
+    }
+
+    /// Acknowledges the next packet, a short QoS 1 message on `topic`, and returns its payload.
+    pub(crate) async fn acknowledge_next(&mut self, topic: &str) -> String {
+        let mut header = [0; 2];
+        let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut header));
+        read.await.expect("a message in time").unwrap();
+        self.expect_bytes(&encode_string(topic)).await;
+        let id = self.0.read_u16().await.unwrap();
+        let mut payload = vec![0; usize::from(header[1]) - topic.len() - 4];
+        self.0.read_exact(&mut payload).await.unwrap();
+        self.send(&puback(id)).await;
+        String::from_utf8(payload).unwrap()
+    }
+
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
     }

@@ -2,7 +2,11 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod devices;
 mod fixture;
+#[expect(dead_code, reason = "shared with the cluster benchmark")]
+#[path = "../shared/fleet.rs"]
+mod fleet;
 #[expect(dead_code, reason = "shared with the scenario tests")]
 #[path = "../shared/harness.rs"]
 mod harness;
@@ -15,6 +19,9 @@ mod mosquitto;
 #[expect(dead_code, reason = "shared with the AMQP tests")]
 #[path = "../amqp/rabbit.rs"]
 mod rabbit;
+#[expect(dead_code, reason = "shared with the scenario tests")]
+#[path = "../shared/raw_mqtt.rs"]
+mod raw_mqtt;
 
 use serde_json::json;
 use weida_testkit::{TcpRelay, eventually};
