@@ -418,15 +418,12 @@ fn template_examples_give_the_documented_names() {
             panic!("{row}");
         };
         let target = match destination {
-            "MQTT" => "broker = 'b'",
-            "RabbitMQ" => "broker = 'rabbit', exchange = 'e'",
-            _ => "broker = 'nats'",
+            "MQTT" => "broker = 'b', topic",
+            "RabbitMQ" => "broker = 'rabbit', exchange = 'e', topic",
+            _ => "broker = 'nats', subject",
         };
         let source = BROKERS.replace("plant/#", filter);
-        let route = load(&format!(
-            "{source}to = {{ {target}, topic = '{template}' }}"
-        ))
-        .remove(0);
+        let route = load(&format!("{source}to = {{ {target} = '{template}' }}")).remove(0);
         let mut envelope = message(&route, topic, "");
         assert_eq!(apply(&route, &[], &mut envelope).unwrap(), name);
     });

@@ -85,17 +85,17 @@ fn nats_keys_of_version_0_2_load() {
 }
 
 #[test]
-fn nats_topic_is_another_name_for_subject() {
+fn nats_subject_is_a_list_of_filters_or_a_template() {
     for keys in [
-        "topic = ['a.>', 'b.*']",
-        "stream = 'S', topic = ['a.>', 'b.*']",
+        "subject = ['a.>', 'b.*']",
+        "stream = 'S', subject = ['a.>', 'b.*']",
     ] {
         assert_eq!(
             assert_valid(source(keys, "")).routes[0].route.filters,
             ["a.>", "b.*"]
         );
     }
-    let config = assert_valid(sink(PULL, "topic = 'in.{topic}'", ""));
+    let config = assert_valid(sink(PULL, "subject = 'in.{topic}'", ""));
     assert_eq!(config.routes[0].route.topic.as_str(), "in.{topic}");
     let config = assert_valid(load(&route("r", PULL, "broker = 'n'", "")));
     assert!(config.routes[0].route.topic.is_identity());
