@@ -14,8 +14,8 @@ use super::{check_bucket, check_name};
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct SinkConfig {
-    /// The template for the subject, or for the key in a `bucket`. `topic` is another name for
-    /// this key. The default is the message's topic.
+    /// The template for the subject, or for the key in a `bucket`. The default is the message's
+    /// topic.
     pub subject: Option<String>,
     /// The JetStream stream that must store and acknowledge each message. Without it, a publish
     /// is at-most-once.

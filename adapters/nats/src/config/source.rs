@@ -35,9 +35,9 @@ const STREAM_KEYS: &[&str] = &[
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct SourceConfig {
-    /// The subject to read, or a list of them. `topic` is another name for this key. Without
-    /// `stream` this is a core subscription, which is at-most-once. With `stream` it is the
-    /// consumer's filter, where a list needs NATS 2.10; the default is the whole stream.
+    /// The subject to read, or a list of them. Without `stream` this is a core subscription, which
+    /// is at-most-once. With `stream` it is the consumer's filter, where a list needs NATS 2.10;
+    /// the default is the whole stream.
     pub subject: OneOrMany<Subject>,
     /// The JetStream stream to read.
     pub stream: Option<String>,
