@@ -7,7 +7,7 @@
 //! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
 //! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
 //!
-//! The process performs step 1, once for all of its topologies.
+//! The process performs step 1, and the topology performs the others.
 //!
 //! Messages that are still undelivered at the deadline are counted in the [`DrainReport`]. A second
 //! signal ends all steps at once.

@@ -168,7 +168,7 @@ impl SharedSubscriptions {
 
 impl Drop for SharedSubscriptions {
     fn drop(&mut self) {
-        // The process outlives its sessions when an active gateway becomes a standby.
+        // A group is part of reference cycles, and the process can outlive the server.
         self.groups
             .get_mut()
             .values()
