@@ -249,7 +249,6 @@ async function main() {
   await member.route(`${base}/api/v1/status`, async (route) => route.fulfill({ json: { ...(await api("status")), cluster } }));
   await member.getByRole("link", { name: "Cluster" }).click();
   await member.getByRole("row", { name: /plant-1.*standby.*742/ }).waitFor();
-  await screenshot("cluster", member);
   await member.unrouteAll({ behavior: "wait" });
   await member.close();
   passed("the cluster view shows the role of each gateway");
