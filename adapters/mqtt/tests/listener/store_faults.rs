@@ -481,7 +481,7 @@ async fn will_delay_restarts_after_a_crash() {
     rewrite_rows(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
         // Four minutes ago.
         row.at -= 240_000;
-        row.wall = row.wall.map(|wall| wall - 240_000);
+        row.wall -= 240_000;
     })
     .await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
