@@ -5,10 +5,8 @@ metadata:
   name: {{ include "name" . }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
-  {{- if .Values.fleet.enabled }}
-  # Each gateway has its own Service, which would otherwise be a job of its own.
+  # The alert rules expect this job name, and in a fleet each gateway has a Service of its own.
   jobLabel: app.kubernetes.io/name
-  {{- end }}
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
   endpoints:
