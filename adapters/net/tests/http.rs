@@ -15,13 +15,13 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use weida_bridge::config::{ClientTlsConfig, Diagnostics, testing};
 use weida_net::http::{
-    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpStream, HttpTls, URLS,
-    full_body, read_body,
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, full_body,
+    read_body,
 };
 use weida_net::{Disconnect, ServerTls};
 use weida_testkit::{TestCa, eventually, free_port};
@@ -36,7 +36,11 @@ struct Counts {
 }
 
 /// Responds with the request's head, except to `/close` and `/hang`.
-async fn serve(stream: impl HttpStream + 'static, is_http2: bool, counts: Arc<Counts>) {
+async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    is_http2: bool,
+    counts: Arc<Counts>,
+) {
     counts.opened.fetch_add(1, SeqCst);
     let service = service_fn(|request: Request<Incoming>| {
         counts.requests.fetch_add(1, SeqCst);
@@ -239,7 +243,7 @@ async fn request_over_a_unix_socket_has_a_host_and_a_user_agent() {
 async fn streamed_body_outlives_the_client_and_is_limited() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("socket");
-    let listener = tokio::net::UnixListener::bind(&path).unwrap();
+    let listener = UnixListener::bind(&path).unwrap();
     let client = HttpClient::new(HttpEndpoint::Unix(path), HttpOptions::default());
     let respond = async {
         let (mut server, _) = listener.accept().await.unwrap();
