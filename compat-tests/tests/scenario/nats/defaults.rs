@@ -159,6 +159,43 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn mistyped_subject_does_not_delete_the_backlog() {
+    for (retention, start) in [("limits", "new"), ("interest", "first")] {
+        let fixture = Fixture::new().await;
+        let client = &fixture.client;
+        client
+            .0
+            .request("$JS.API.STREAM.DELETE.IN", "".into())
+            .await
+            .unwrap();
+        let stream = json!({ "name": "IN", "subjects": ["in.>"], "retention": retention });
+        let created = client.api_request("STREAM.CREATE.IN", stream).await;
+        assert!(created.get("error").is_none(), "{created}");
+        client.create_stream("OUT", &["out.>"]).await;
+        let correct = format!("{FROM_STREAM}, subject = 'in.x', start = '{start}'");
+        let mistyped = correct.replace("in.x", "in.y");
+
+        let gateway = fixture.start(&[("r", correct.as_str(), TO_STREAM)]).await;
+        fixture
+            .wait_for_consumers(|consumers| consumers.len() == 1)
+            .await;
+        stop(gateway).await;
+        fixture.publish("in.x", numbers(0..10)).await;
+
+        let gateway = fixture.start(&[("r", mistyped.as_str(), TO_STREAM)]).await;
+        let find_error = || async {
+            let route = http_get(&gateway.admin, "/api/v1/routes/r").await;
+            route.find("previous subjects have a backlog")
+        };
+        assert!(eventually_some(find_error, TIMEOUT).await.is_some());
+        stop(gateway).await;
+
+        let _gateway = fixture.start(&[("r", correct.as_str(), TO_STREAM)]).await;
+        fixture.assert_numbers("OUT", 10).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_id_starts_over_and_the_old_consumer_is_an_alarm() {
     let fixture = Fixture::new().await;
     fixture.client.create_stream("A", &["a.>"]).await;

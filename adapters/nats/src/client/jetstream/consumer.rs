@@ -153,6 +153,7 @@ pub(crate) async fn bind_consumer(
     let (existing, was_created) = match found {
         // Its position is past messages of the new subjects that the route has never received.
         Ok(existing) if spec.is_of_other_source(config(&existing)) => {
+            check_replaceable(api, spec, &existing).await?;
             info!(stream, consumer, "replacing consumer of other subjects");
             let endpoint = format!("CONSUMER.DELETE.{stream}.{consumer}");
             api.request(&endpoint, &json!({})).await?;
@@ -221,6 +222,36 @@ pub(crate) async fn bind_consumer(
     }
     let message = "the consumer's configuration does not match the route";
     Err(reason::misconfigured(message).with_detail(&difference))
+}
+
+/// Fails if the `existing` consumer has a backlog that the route could not read again after the
+/// consumer is deleted, even with its previous subjects.
+async fn check_replaceable(
+    api: &JetStreamApi,
+    spec: &ConsumerSpec,
+    existing: &Value,
+) -> Result<(), Disconnect> {
+    let count = |key: &str| existing[key].as_u64().unwrap_or(0);
+    let backlog = count("num_pending").saturating_add(count("num_ack_pending"));
+    if backlog == 0 {
+        return Ok(());
+    }
+    if spec.config.start == Start::First {
+        let endpoint = format!("STREAM.INFO.{}", spec.stream);
+        let stream = api.request(&endpoint, &json!({})).await?;
+        // An interest stream deletes a message with the last consumer that waits for it.
+        if config(&stream)["retention"] != "interest" {
+            return Ok(());
+        }
+    }
+    let detail = format!(
+        "consumer {:?} has {backlog} messages of {:?}; restore `subject` to deliver them, give \
+         the route another `id` to keep them, or delete the consumer",
+        spec.name,
+        filter_subjects(config(existing))
+    );
+    let message = "the route's previous subjects have a backlog";
+    Err(reason::misconfigured(message).with_detail(detail))
 }
 
 fn config(info: &Value) -> &Value {
