@@ -284,6 +284,35 @@ fn conf_d_adds_in_order_and_never_overrides() {
 }
 
 #[test]
+fn id_of_a_dead_letter_route_is_taken_even_while_it_is_disabled() {
+    for enabled in [true, false] {
+        let text = format!(
+            "[gateway]
+             data_dir = 'data'
+             [[broker]]
+             name = 'a'
+             url = 'mqtt://localhost:1883'
+             [[broker]]
+             name = 'b'
+             url = 'mqtt://localhost:1884'
+             [[route]]
+             name = 'new'
+             id = 'old'
+             enabled = {enabled}
+             from = {{ broker = 'a', topic = 'x' }}
+             to = {{ broker = 'b' }}
+             dead_letter = {{ to = {{ broker = 'b', topic = 'dead' }} }}
+             [[route]]
+             name = 'old.dead'
+             from = {{ broker = 'a', topic = 'y' }}
+             to = {{ broker = 'b' }}"
+        );
+        let found = codes(load_with(&text, &[]));
+        assert!(found.contains(&"E010"), "enabled = {enabled}: {found:?}");
+    }
+}
+
+#[test]
 fn mangled_files_never_panic() {
     let bytes = std::fs::read(repository_path("gateway/tests/good/every-key.toml")).unwrap();
     let folder = tempfile::tempdir().unwrap();

@@ -68,10 +68,12 @@ pub(super) fn load(
         .iter()
         .filter_map(|route| loader.dead_letter_route(route, out));
     routes.extend(dead_letter_routes.collect::<Vec<_>>());
-    for route in &disabled {
-        loader.dead_letter_route(route, out);
-    }
-    check_unique_ids(routes.iter().chain(&disabled), out);
+    // These do not run, but their stored messages must not pass to another route.
+    let reserved: Vec<_> = disabled
+        .iter()
+        .filter_map(|route| loader.dead_letter_route(route, out))
+        .collect();
+    check_unique_ids(reserved.iter().chain(&routes).chain(&disabled), out);
     otherwise::link(&mut routes, out);
     cycles::mark_two_way(&mut routes);
     replies::confine(&mut routes);
