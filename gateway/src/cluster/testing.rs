@@ -5,21 +5,7 @@ use std::path::Path;
 use super::Cluster;
 use crate::config::{ConfigInput, load};
 
-const TABLES: &str = r#"
-[cluster]
-name = "plant"
-broker = "nats"
-
-[[broker]]
-name = "nats"
-url = "nats://127.0.0.1:1"
-
-[[listener]]
-name = "devices"
-protocol = "mqtt"
-bind = "127.0.0.1:0"
-auth = ["anonymous"]
-"#;
+const TABLES: &str = include_str!("../../tests/running/cluster.toml");
 
 /// Returns a cluster whose files are in `folder`, and whose broker is unreachable.
 pub(super) fn cluster(folder: &Path) -> Cluster {

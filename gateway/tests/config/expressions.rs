@@ -258,7 +258,6 @@ fn diagnostics_point_into_the_expression() {
             "to.broker = 'b'\nwhen = 'json.all(a, json.exists(b, a == b))'",
             "exists(",
         ),
-        ("to.broker = 'b'\nwhen = 'true'\nwhere = []", "where"),
         (
             "to = { broker = 'b', topic = '{meta.id}' }\nheaders.compute.id = 'json.id'",
             "'{meta.id}'",

@@ -338,8 +338,8 @@ fn nats_broker_spec_ignores_unrelated_changes() {
             .clone()
     };
     assert_eq!(spec(""), spec("[limits]\nmax_retained = 5"));
-    // Both brokers may be the same server, so their routes must get distinct default consumers.
-    assert_ne!(spec(""), spec(&reader("m", "y")));
+    // A default consumer is named after its route, so another reader of the stream changes nothing.
+    assert_eq!(spec(""), spec(&reader("m", "y")));
 }
 
 #[test]

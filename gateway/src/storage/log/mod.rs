@@ -78,7 +78,7 @@ const fn is_state(key: &[u8], value: &[u8]) -> bool {
         // Durable links, stream positions and the forwarded keys of buckets.
         Some(b'T' | b'O') => true,
         // Sessions with their subscriptions, wills, packet IDs and retained values.
-        Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'E' | b'V') => true,
+        Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'V') => true,
         // An entry of a session's queue contains its message or refers to it.
         Some(b'Q' | b'G') => value.len() <= MAX_REFERENCE_BYTES,
         _ => false,

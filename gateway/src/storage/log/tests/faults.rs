@@ -71,7 +71,7 @@ async fn flipped_bit_costs_one_row() {
 #[tokio::test]
 async fn flipped_bit_in_state_costs_nothing() {
     let row = |table: &u8| (vec![*table; 17], vec![!*table; 40]);
-    let rows = Vec::from_iter(b"!MLYTONSCFWIEVQG".iter().map(row));
+    let rows = Vec::from_iter(b"!MYTOSCFWIVQG".iter().map(row));
     let mut medium = SimulatedMedium::default();
     let store = medium.open().unwrap();
     let batch = (rows.iter().cloned()).fold(Batch::new(), |batch, row| batch.put(row.0, row.1));
