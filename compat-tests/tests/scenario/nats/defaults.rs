@@ -196,6 +196,32 @@ async fn mistyped_subject_does_not_delete_the_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn narrowed_subject_logs_the_excluded_backlog() {
+    let fixture = Fixture::new().await;
+    fixture.client.create_stream("OUT", &["out.>"]).await;
+    let wide = format!("{FROM_STREAM}, subject = 'in.>'");
+    let narrow = format!("{FROM_STREAM}, subject = 'in.x'");
+    let gateway = fixture.start(&[("r", wide.as_str(), TO_STREAM)]).await;
+    fixture
+        .wait_for_consumers(|consumers| consumers.len() == 1)
+        .await;
+    stop(gateway).await;
+    fixture.publish("in.y", numbers(0..7)).await;
+    fixture.publish("in.x", numbers(0..3)).await;
+
+    let gateway = fixture.start(&[("r", narrow.as_str(), TO_STREAM)]).await;
+    fixture.assert_numbers("OUT", 3).await;
+    let find_warning = || async {
+        let mut lines = gateway.process.stderr().into_iter();
+        lines.find(|line| line.contains("consumer filter changed"))
+    };
+    let warning = eventually_some(find_warning, TIMEOUT).await.unwrap();
+    for part in ["in.>", "in.x", r#""excluded":7"#] {
+        assert!(warning.contains(part), "{warning}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_id_starts_over_and_the_old_consumer_is_an_alarm() {
     let fixture = Fixture::new().await;
     fixture.client.create_stream("A", &["a.>"]).await;

@@ -16,7 +16,7 @@ use weida_net::Disconnect;
 use super::api::{ApiError, JetStreamApi, code};
 use crate::client::library::ServerDetails;
 use crate::client::reason;
-use crate::codec::{Subject, is_literal, overlap};
+use crate::codec::{Subject, covers, is_literal, overlap};
 use crate::config::{SourceConfig, Start};
 use crate::state::ConsumerState;
 
@@ -209,6 +209,7 @@ pub(crate) async fn bind_consumer(
             Ok(_) => {
                 // The reply to an update can still show the previous configuration.
                 let updated = api.request(&info_endpoint, &json!({})).await?;
+                warn_of_filter_change(spec, &existing, &updated);
                 if self::difference(&required, config(&updated), spec).is_none() {
                     return to_bound_consumer(spec, consumer, config(&updated));
                 }
@@ -222,6 +223,33 @@ pub(crate) async fn bind_consumer(
     }
     let message = "the consumer's configuration does not match the route";
     Err(reason::misconfigured(message).with_detail(&difference))
+}
+
+/// Logs an update of the filter that can skip messages or affect the consumer's other clients.
+fn warn_of_filter_change(spec: &ConsumerSpec, before: &Value, after: &Value) {
+    let previous = filter_subjects(config(before));
+    let current = filter_subjects(config(after));
+    let is_kept = |old: &&str| current.iter().any(|new| covers(new, old));
+    // No filter stands for the whole stream.
+    let keeps_all = current.is_empty() || (!previous.is_empty() && previous.iter().all(is_kept));
+    if previous == current || (keeps_all && spec.config.consumer.is_none()) {
+        return;
+    }
+    let count = |info: &Value, key: &str| info[key].as_u64().unwrap_or(0);
+    let pending = count(before, "num_pending");
+    // The server reports only totals, so added subjects and new messages lower this number.
+    let excluded = pending.saturating_sub(count(after, "num_pending"));
+    let unacknowledged = count(before, "num_ack_pending");
+    warn!(
+        stream = &*spec.stream,
+        consumer = &*spec.name,
+        ?previous,
+        ?current,
+        pending,
+        excluded,
+        unacknowledged,
+        "consumer filter changed, all its clients skip messages outside the new filter"
+    );
 }
 
 /// Fails if the `existing` consumer has a backlog that the route could not read again after the
