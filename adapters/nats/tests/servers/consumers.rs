@@ -16,6 +16,7 @@ with_both! {
     restart_keeps_the_consumer_and_its_position;
     update_changes_only_the_configured_keys;
     changed_filter_keeps_the_backlog;
+    filter_changed_by_another_worker_stops_the_route;
 }
 
 async fn mismatched_or_missing_consumer_stops_the_route(version: Version) {
@@ -123,6 +124,25 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
         }
         fixture.stop().await;
     }
+}
+
+async fn filter_changed_by_another_worker_stops_the_route(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let start_worker = |subject: &str| {
+        let from = orders().with(&format!("subject = '{subject}'"));
+        Fixture::with_source(&broker_config(&server), stream_source("in", from))
+    };
+    let (first, first_probe) = start_worker("orders.a");
+    first.wait_connected("in").await;
+    let (second, second_probe) = start_worker("orders.b");
+    second.wait_connected("in").await;
+    first.wait_failed("in", "another client changed").await;
+
+    client.stream_publish("orders.b", "b").await;
+    assert_eq!(next(&second_probe).await.payload, "b");
+    assert_eq!(first_probe.seen(), 0);
+    first.stop().await;
+    second.stop().await;
 }
 
 /// Version 2.9 accepts such a consumer but ignores its filters.

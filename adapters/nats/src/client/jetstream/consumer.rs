@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
+use tokio::time::sleep;
 use tracing::{info, warn};
 use weida_bridge::GatewayId;
 use weida_bridge::adapter::RouteEndSpec;
@@ -20,6 +21,9 @@ use crate::codec::{Subject, covers, is_literal, overlap};
 use crate::config::{SourceConfig, Start};
 use crate::state::ConsumerState;
 
+/// How often a route checks that no other client has changed the filter of a named consumer.
+const FILTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The durable pull consumer that a route needs.
 #[derive(Debug, Clone)]
 pub(crate) struct ConsumerSpec {
@@ -32,6 +36,8 @@ pub(crate) struct ConsumerSpec {
     /// Whether no other client reads this consumer. If so, the gateway requests immediate
     /// redelivery of unacknowledged messages after a restart, instead of waiting for `ack_wait`.
     pub(crate) exclusive: bool,
+    /// Whether the consumer has matched this specification on an earlier connection.
+    pub(crate) was_bound: bool,
     name: String,
 }
 
@@ -52,6 +58,7 @@ impl ConsumerSpec {
             },
             // An ordered route cannot share its consumer with other clients.
             exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
+            was_bound: false,
             name: match &config.consumer {
                 Some(name) => name.clone(),
                 // A consumer's name cannot contain `.`, and a route's ID cannot contain `~`.
@@ -82,6 +89,32 @@ impl ConsumerSpec {
         }
         let was_read = |filter: &Subject| before.iter().any(|old| overlap(old, filter.as_str()));
         !self.filters.iter().any(was_read)
+    }
+
+    /// Describes how the filter in a consumer's configuration differs from the route's.
+    fn filter_difference(&self, config: &Value) -> Option<String> {
+        let actual = filter_subjects(config);
+        let mut required: Vec<&str> = self.filters.iter().map(Subject::as_str).collect();
+        required.sort_unstable();
+        if actual == required {
+            return None;
+        }
+        Some(format!(
+            "filter subjects are {actual:?}, expected {required:?}"
+        ))
+    }
+
+    /// Fails if a consumer that once had the route's filter now has another one.
+    fn check_filter_unchanged(&self, config: &Value) -> Result<(), Disconnect> {
+        let Some(difference) = self.filter_difference(config) else {
+            return Ok(());
+        };
+        let message = "another client changed the consumer's filter";
+        let detail = format!(
+            "{difference}; give all routes that read consumer {:?} the same `subject`",
+            self.name
+        );
+        Err(reason::misconfigured(message).with_detail(detail))
     }
 
     /// Describes the first setting of a consumer's configuration that the route cannot use.
@@ -131,6 +164,25 @@ pub(crate) async fn consumer_state(
     })
 }
 
+/// Waits until another client has changed the filter of a named consumer. The server does not
+/// notify a consumer's clients of an update.
+pub(crate) async fn filter_changed(api: JetStreamApi, spec: ConsumerSpec) -> Disconnect {
+    if spec.config.consumer.is_none() {
+        return std::future::pending().await;
+    }
+    let endpoint = format!("CONSUMER.INFO.{}.{}", spec.stream, spec.name);
+    loop {
+        sleep(FILTER_CHECK_INTERVAL).await;
+        // The pull requests detect a consumer that is missing or does not respond.
+        let Ok(info) = api.request(&endpoint, &json!({})).await else {
+            continue;
+        };
+        if let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
+            return disconnect;
+        }
+    }
+}
+
 /// Finds the consumer of a route, and creates or updates it if the route manages it.
 pub(crate) async fn bind_consumer(
     api: &JetStreamApi,
@@ -159,6 +211,11 @@ pub(crate) async fn bind_consumer(
             api.request(&endpoint, &json!({})).await?;
             let created = create_consumer(api, spec, consumer, required.clone()).await?;
             (created, true)
+        }
+        // Workers that restored their filters in turn would each skip the other's messages.
+        Ok(existing) if spec.was_bound && spec.config.consumer.is_some() => {
+            spec.check_filter_unchanged(config(&existing))?;
+            (existing, false)
         }
         Ok(existing) => (existing, false),
         Err(error) if error.is(code::NO_CONSUMER) && spec.config.manages_consumer() => {
@@ -453,13 +510,8 @@ fn difference(
     {
         return Some("it is a push consumer, but the route needs a pull consumer".to_owned());
     }
-    let actual_filters = filter_subjects(actual);
-    let mut required_filters: Vec<&str> = spec.filters.iter().map(Subject::as_str).collect();
-    required_filters.sort_unstable();
-    if actual_filters != required_filters {
-        return Some(format!(
-            "filter subjects are {actual_filters:?}, expected {required_filters:?}"
-        ));
+    if let Some(difference) = spec.filter_difference(actual) {
+        return Some(difference);
     }
     for (key, value) in required {
         let same = key.starts_with("filter_subject") || actual.get(key) == Some(value);
@@ -565,6 +617,7 @@ mod tests {
             filters: Vec::new(),
             in_flight: 256,
             exclusive: false,
+            was_bound: false,
             name: "weida".to_owned(),
         };
         change(&mut spec);

@@ -20,7 +20,8 @@ use weida_net::Disconnect;
 use super::{StreamSource, max_deliver, poison};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
-    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
+    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state,
+    filter_changed, reason,
 };
 use crate::codec::Subject;
 use crate::routes::source::fetcher::{Fetcher, on_status};
@@ -109,6 +110,7 @@ impl<'a> ConsumerSession<'a> {
                 bind_consumer(&api, &server_info, &consumer.spec),
             )
             .await??;
+        consumer.spec.was_bound = true;
         if let Some(state) = consumer.spec.state() {
             consumer.recorder.record(state);
         }
@@ -163,6 +165,8 @@ impl<'a> ConsumerSession<'a> {
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(self.context.stop.cancelled());
+        let filter_change = filter_changed(self.api.clone(), self.consumer.spec.clone());
+        let mut filter_change = pin!(filter_change);
         loop {
             if std::mem::take(&mut self.consumer.was_reset) {
                 let message = "the stream was recreated or has lost messages";
@@ -190,6 +194,10 @@ impl<'a> ConsumerSession<'a> {
                 event = self.connection.events.next() => {
                     let event = self.context.handle_event(&self.client, event)?;
                     self.fetcher.check_permissions(event)?;
+                }
+                // During a drain, the change can come from this route's next configuration.
+                disconnect = &mut filter_change, if self.drain_until.is_none() => {
+                    return Err(disconnect);
                 }
                 first = self.confirmations.next() => {
                     self.on_confirmations(first.ok_or(reason::LOST)?);
