@@ -110,14 +110,7 @@ async fn keys_that_vanish_while_the_gateway_is_down_are_deleted() {
     near.recreate_bucket().await;
     near.write("deleted", "", Some(("KV-Operation", "DEL")))
         .await;
-    // Routes are named by their position, so this one takes the name of the mirror.
-    let first = Route {
-        from: "subject = 'in'",
-        to: "subject = 'out'",
-        is_request: false,
-    };
-    let [mirror] = MIRROR;
-    let _gateways = sites.one_gateway(&[first, mirror], "").await;
+    let _gateways = sites.one_gateway(&MIRROR, "").await;
     far.wait_for_keys(&[("vanishes", "PURGE"), ("deleted", "DEL"), ("own", "on")])
         .await;
 }

@@ -147,7 +147,7 @@ pub(super) async fn operator_can_force_a_reconnect(
     client.take("down").await;
 }
 
-/// Each route keeps its default queue, and so its backlog and its bindings.
+/// Each route keeps the default queue of its ID, and so its backlog and its bindings.
 pub(super) async fn default_queues_follow_routes_that_swap_names(
     harness: &Harness,
     client: &Client,
@@ -162,7 +162,7 @@ pub(super) async fn default_queues_follow_routes_that_swap_names(
         );
         for (name, key) in names.iter().zip(["swap-x", "swap-y"]) {
             text += &format!(
-                "[[route]]\nname = '{name}'\n\
+                "[[route]]\nname = '{name}'\nid = '{key}'\n\
                  from = {{ broker = 'rabbit', exchange = 'amq.topic', topic = '{key}' }}\n\
                  to = {{ broker = 'rabbit', queue = '{key}' }}\n"
             );
