@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use weida_bridge::access::auth::SharedFailures;
-use weida_bridge::adapter::members::{GatewayPhase, GatewayRole, GatewayView};
+use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
 use weida_bridge::store::key_hash;
 use weida_cluster::ClusterStatus;
 
@@ -94,11 +94,6 @@ pub(super) async fn exchange(
         };
         let mut others = status.borrow().gateways.clone();
         others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
-        let is_owner = Vec::from_iter(
-            others
-                .iter()
-                .map(|gateway| gateway.role == GatewayRole::Active),
-        );
         let others = Vec::from_iter(others.iter().map(OperatorState::of));
         // A flood of logins must not cause more announcements than there are ticks.
         if is_tick {
@@ -122,15 +117,11 @@ pub(super) async fn exchange(
         }
         let has_all = |other: &OperatorState| other.bans_hash == own.bans_hash;
         let is_shared = others.iter().all(has_all);
-        let is_at_owner = (others.iter().zip(is_owner)).any(|(other, owns)| owns && has_all(other));
         let newest = latest.first().map_or(0, |record| record.version);
         bans.shared.send_modify(|shared| {
             let shared = shared.get_or_insert_default();
             if is_shared {
-                shared.everywhere = newest;
-            }
-            if is_at_owner {
-                shared.at_owner = newest;
+                *shared = newest;
             }
         });
         let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();

@@ -112,24 +112,9 @@ pub enum BanError {
     /// The change is active, but not saved.
     #[error("the change is active, but only until a restart: {0}")]
     NotSaved(#[from] StoreError),
-    /// The change is active, but has not reached a store of the cluster.
-    #[error(
-        "the change is active here, but not saved yet, because no active gateway has confirmed \
-         it; see `weida-gateway cluster status`"
-    )]
-    NotConfirmed,
     /// The list is full.
     #[error("there are already {MAX_BANS} bans; remove some, or ban a whole network or prefix")]
     Full,
-}
-
-/// The newest versions that the other gateways of a cluster have.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SharedVersions {
-    /// The version that all of them have.
-    pub(crate) everywhere: u64,
-    /// The version that the active gateway has.
-    pub(crate) at_owner: u64,
 }
 
 /// The bans of a gateway.
@@ -138,8 +123,8 @@ pub struct BanList {
     security: Arc<Security>,
     /// One record for each set of clients, with the newest first.
     pub(crate) records: watch::Sender<Vec<BanRecord>>,
-    /// `None` without a cluster.
-    pub(crate) shared: watch::Sender<Option<SharedVersions>>,
+    /// The newest version that all other gateways have. `None` without a cluster.
+    pub(crate) shared: watch::Sender<Option<u64>>,
     /// The store in which the records are saved. A standby has none.
     store: Mutex<Option<Arc<dyn Store>>>,
     /// Keeps an older row from being written after a newer one.
@@ -190,17 +175,16 @@ impl BanList {
         })
     }
 
-    /// Writes the records to the store. Returns `false` if there is no store.
-    pub(crate) async fn save(&self) -> Result<bool, StoreError> {
+    /// Writes the records to the store, if there is one.
+    pub(crate) async fn save(&self) -> Result<(), StoreError> {
         let Some(store) = self.store.lock().clone() else {
-            return Ok(false);
+            return Ok(());
         };
         let _saving = self.saving.lock().await;
         let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
         // An operator must be able to ban the client that has filled the store.
         let batch = Batch::new().put(BANS_KEY, row).with_reserve();
-        store.batch(batch).await?.await?;
-        Ok(true)
+        store.batch(batch).await?.await
     }
 
     /// Returns the bans that have not ended, ordered by their clients.
@@ -264,15 +248,12 @@ impl BanList {
             (self.records.borrow().first()).map_or(0, |newest| newest.version.saturating_add(1));
         let version = next.max(u64::try_from(now).unwrap_or(0));
         self.merge(vec![BanRecord { version, info }]);
-        let is_saved = self.save().await?;
+        self.save().await?;
         // A gateway that does not respond gets the change later.
         let mut shared = self.shared.subscribe();
-        let is_shared = shared.wait_for(|shared| shared.is_none_or(|at| at.everywhere >= version));
+        let is_shared = shared.wait_for(|shared| shared.is_none_or(|shared| shared >= version));
         drop(timeout(SHARE_TIMEOUT, is_shared).await);
-        let is_confirmed = shared.borrow().is_none_or(|at| at.at_owner >= version);
-        (is_saved || is_confirmed)
-            .then_some(())
-            .ok_or(BanError::NotConfirmed)
+        Ok(())
     }
 }
 

@@ -369,7 +369,9 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         .await
         .unwrap();
     second.expect(&["routes", "pause", "jobs"], "paused").await;
-    assert!(first.command(&["bans", "add", "client-id:thief"]).await.0);
+    let ban = ["bans", "add", "client-id:thief"];
+    first.expect(&ban, "is a standby").await;
+    assert!(second.command(&ban).await.0);
     let assert_is_paused = async |route| {
         let show = ["routes", "show", route];
         first.expect(&show, r#""state": "paused""#).await;
