@@ -83,15 +83,7 @@ impl GatewayState {
             add(subject, reason.to_owned());
         }
         for orphan in registry.owned_state(false) {
-            let messages = orphan.messages;
-            if messages == 0 {
-                continue;
-            }
-            let reason = format!(
-                "the route is not running and has {messages} stored messages; move, export or \
-                 discard them with `weida-gateway spool`"
-            );
-            add(format!("route {}", orphan.route), reason);
+            add(format!("route {}", orphan.route), orphan.orphan_alarm());
         }
         for route in registry.active().all().iter().chain(&registry.draining()) {
             let subject = format!("route {}", route.name());

@@ -12,6 +12,32 @@ const SUCCESS: u8 = 0;
 const NOT_AUTHORIZED: u8 = 0x87;
 
 #[test]
+fn mqtt_session_without_a_reader_is_an_alarm_and_blocks_a_retirement() {
+    let reader = "[[route]]\nname = 'in'\nfrom = { broker = 'b', topic = 'u' }\n\
+                  to = { listener = 'mqtt' }";
+    let (gateway, socket) = with_route_keys("", reader);
+    let _broker = accept_mqtt(&socket);
+
+    // The new route takes over the session, so the old ID leaves nothing behind.
+    gateway.reload_with("name = 'in'", "name = 'next'");
+    assert_eq!(gateway.stdout_of("spool list"), "");
+
+    gateway.reload_with(&reader.replace("'in'", "'next'"), "");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "next"));
+    gateway.request("POST", "retire");
+    assert!(gateway.get("retire").to_string().contains("route next"));
+    wait_until(|| {
+        gateway
+            .command("spool discard next")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    });
+    assert!(!gateway.get("retire").to_string().contains("route next"));
+}
+
+#[test]
 fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     let (mut gateway, socket) = with_route_keys("overflow = 'spill'", "");
     let mut client = gateway.client("a");

@@ -128,6 +128,16 @@ impl SourceStates {
             .collect()
     }
 
+    /// Forgets that any route has `state` at the `[[broker]]` named `broker`. This is for an object
+    /// that routes share, when others have taken it over.
+    pub fn forget(&self, broker: &str, state: &SourceState) {
+        self.routes.lock().retain(|_, entries| {
+            entries.retain(|entry| entry.broker != broker || entry.state != *state);
+            !entries.is_empty()
+        });
+        self.changed.notify_one();
+    }
+
     /// Deletes the rows of a route that is not running, and forgets its objects at brokers.
     ///
     /// # Errors

@@ -54,6 +54,7 @@ pub(super) struct ClientSessions {
 
 /// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
 pub struct ClientTask {
+    sessions: Arc<Mutex<ClientSessions>>,
     connections: Vec<BrokerConnection<Tcp>>,
     added: mpsc::Receiver<ConnectionSetup>,
     store: Option<(Arc<StoreWriter>, StoreLease)>,
@@ -84,6 +85,7 @@ impl MqttClient {
             }
         }
         let task = ClientTask {
+            sessions: Arc::clone(&client.sessions),
             connections,
             added,
             store: stored.map(|stored| stored.writer).zip(lease),
@@ -163,11 +165,13 @@ impl ClientTask {
     /// Dropping the future closes all connections immediately.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
         let Self {
+            sessions,
             connections,
             mut added,
             store,
             drain,
         } = self;
+        sessions.lock().record_backlogs();
         let stop_writer = CancellationToken::new();
         let mut writer_task = JoinSet::new();
         if let Some((writer, lease)) = store {

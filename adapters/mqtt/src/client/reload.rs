@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::adapter::source_state::{SourceState, SourceStates, StateRecorder};
 use weida_bridge::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
@@ -172,6 +173,24 @@ impl Updates {
 }
 
 impl ClientSessions {
+    /// Records which routes can have a backlog at the broker, so that the gateway raises an alarm
+    /// when the last of them is removed.
+    pub(super) fn record_backlogs(&self) {
+        let broker = &self.config.broker;
+        let sources = &self.config.sources;
+        if broker.mqtt().clean_start || !sources.iter().any(is_reliable) {
+            return;
+        }
+        let backlog = SourceState::AtBroker("any messages queued in the session".to_owned());
+        // These routes receive or dead-letter the backlog of every removed route.
+        self.cx
+            .shared::<SourceStates>()
+            .forget(&broker.name, &backlog);
+        for source in sources.iter().filter(|source| is_reliable(source)) {
+            StateRecorder::new(&self.cx, &source.route, &broker.name).record(backlog.clone());
+        }
+    }
+
     fn send(&self, updates: Vec<Update>) {
         for (queue, update) in self.updates.iter().zip(updates) {
             queue.queue.lock().push_back(update);
@@ -246,6 +265,7 @@ impl MqttClient {
         Ok(move || {
             let mut sessions = sessions.lock();
             (sessions.assignment, sessions.config, sessions.cx) = (assignment, config, cx);
+            sessions.record_backlogs();
             sessions.send(updates);
             for setup in added {
                 sessions.updates.push(Arc::clone(&setup.updates));
