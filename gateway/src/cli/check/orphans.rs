@@ -36,11 +36,14 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
         if state.is_queue() || routes.any(|config| config.route.id.as_str() == state.route) {
             continue;
         }
-        let line = format!(
+        let mut line = format!(
             "the state of `{}` would be left without a route: {state}; to keep it, {}",
             state.route,
             state.how_to_keep()
         );
+        if state.messages > 0 {
+            line += ", or move its messages afterwards with `weida-gateway spool move`";
+        }
         terminal::out(sanitize(&Value::String(line)));
     }
 }

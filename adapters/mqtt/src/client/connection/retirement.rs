@@ -191,7 +191,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         if self.retirement.is_refused {
             Some(REFUSED)
         } else if self.requeued_at.is_some() && session.endpoints.sources.is_unused() {
-            Some("the broker holds messages for a removed route; add the route again")
+            Some(
+                "the broker holds messages for a route that is not running; add or enable it again",
+            )
         } else if is_receiving {
             Some(RECEIVING)
         } else if !self.retirement.unsubscribing.is_empty() || !session.filters.removed().is_empty()
