@@ -103,7 +103,8 @@ async fn address(gateway: &Process) -> Option<String> {
     };
     let ready = gateway.wait_for_line("\"ready\"", TIMEOUT).await?;
     let listening = gateway.wait_for_line("\"listening\"", TIMEOUT).await?;
-    let (key, address) = (field(&ready, "fingerprint")?, field(&listening, "addr")?);
+    let key = field(&ready, "fingerprint")?;
+    let address = field(&listening, "addr")?;
     Some(format!("weida://{key}@{address}"))
 }
 

@@ -187,7 +187,8 @@ async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
         "has no field",
     );
 
-    let (mut publisher, mut received) = (gateway.connect(), [0; 29]);
+    let mut publisher = gateway.connect();
+    let mut received = [0; 29];
     let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
     assert_response(&mut publisher, subscribe, [0x90, 3, 0, 1]);
     for payload in [
@@ -210,7 +211,8 @@ async fn part_of_a_message_cannot_reach_a_denied_topic() {
     let route = ROUTE.replace("{topic}", "{json.id}");
     let deny = "[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['site/admin']";
     let gateway = Gateway::start(&format!("{route}split = 'json'\n{deny}")).await;
-    let (mut client, mut received) = (gateway.connect(), [0; 21]);
+    let mut client = gateway.connect();
+    let mut received = [0; 21];
     let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
     assert_response(&mut client, subscribe, [0x90, 3, 0, 1]);
     let publish = b"\x30\x24\x00\x07plant/a[{\"id\":\"admin\"},{\"id\":\"y\"}]";

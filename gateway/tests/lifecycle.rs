@@ -208,7 +208,8 @@ async fn listeners_stay_open_during_the_drain_delay() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = configure(folder.path(), "127.0.0.1:0");
     config.gateway.drain_delay = Time::new(1000);
-    let (stop, (started_tx, started_rx)) = (CancellationToken::new(), oneshot::channel());
+    let stop = CancellationToken::new();
+    let (started_tx, started_rx) = oneshot::channel();
     let running = start(config, stop.clone(), |started| {
         started_tx.send(started).unwrap();
     });

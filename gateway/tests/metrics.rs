@@ -233,7 +233,8 @@ async fn reconnects_rejections_and_traffic_are_counted() {
             metric_value(state, r#"route_redials_total{route="push"}"#),
             Some(0.0)
         );
-        let (identity, address) = (first.identity.clone(), first.address.to_string());
+        let identity = first.identity.clone();
+        let address = first.address.to_string();
         first.runtime.shutdown().await;
         wait_for_value(state, r#"route_state{route="push",state="retrying"}"#, 1.0).await;
         let second = Destination::bind(&address, identity).await;
@@ -325,7 +326,9 @@ fn reference() -> String {
         );
         for metric in metrics {
             let kind = format!("{:?}", metric.kind).to_lowercase();
-            let (name, labels, help) = (metric.name, metric.labels.join(", "), metric.help);
+            let name = metric.name;
+            let labels = metric.labels.join(", ");
+            let help = metric.help;
             page += &format!("| `{name}` | {kind} | {labels} | {help} |\n");
         }
     }

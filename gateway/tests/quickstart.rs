@@ -70,7 +70,8 @@ impl Gateway {
     /// Waits for the process to exit, and returns its exit code and its piped stderr.
     async fn output(mut self) -> (Option<i32>, String) {
         let mut stderr = self.child.stderr.take().expect("stderr is piped");
-        let (code, mut text) = (self.wait().await.code(), String::new());
+        let code = self.wait().await.code();
+        let mut text = String::new();
         stderr
             .read_to_string(&mut text)
             .await
@@ -225,7 +226,8 @@ async fn port_in_use_is_reported_with_advice() {
     let (before, admin) = text.split_once("[admin]").unwrap();
     let admin = admin.replacen("127.0.0.1:0", &taken, 1);
     std::fs::write(&file, format!("{before}[admin]{admin}")).unwrap();
-    let (data, file) = (folder.path().to_str().unwrap(), file.to_str().unwrap());
+    let data = folder.path().to_str().unwrap();
+    let file = file.to_str().unwrap();
     for (arguments, advice) in [
         (["quickstart", "--data-dir", data], "delete the file"),
         (["run", "--config", file], "another weida-gateway"),
@@ -298,7 +300,8 @@ impl Api {
 
     /// Returns the status code and the body.
     async fn request(&self, method: &str, path: &str, headers: &str) -> (String, Value) {
-        let (mut stream, mut response) = (self.send(method, path, headers).await, String::new());
+        let mut stream = self.send(method, path, headers).await;
+        let mut response = String::new();
         stream
             .read_to_string(&mut response)
             .await
@@ -336,7 +339,8 @@ impl Api {
             route["delivered"].as_u64().expect("a count")
         };
         for route in routes {
-            let (target, deadline) = (delivered(route).await + 2, Instant::now() + TIMEOUT);
+            let target = delivered(route).await + 2;
+            let deadline = Instant::now() + TIMEOUT;
             while delivered(route).await < target {
                 assert!(Instant::now() < deadline, "{route} delivers nothing");
                 sleep(Duration::from_millis(50)).await;
@@ -572,7 +576,8 @@ async fn run_uses_the_same_check() {
             .await
             .unwrap()
     };
-    let (run, check) = (invoke("run").await, invoke("check").await);
+    let run = invoke("run").await;
+    let check = invoke("check").await;
     assert_eq!(run.status.code(), Some(3));
     assert_eq!(
         (run.status.code(), run.stderr),

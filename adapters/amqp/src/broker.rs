@@ -140,7 +140,8 @@ impl<O: Default> Broker<O> {
     }
 
     fn advice(&self, url: &BrokerUrl, failure: &Disconnect) -> String {
-        let (user, vhost) = (self.common.username.as_deref(), vhost(url));
+        let user = self.common.username.as_deref();
+        let vhost = vhost(url);
         match (failure.reason, failure.kind) {
             (BAD_LOGIN, _) if user.is_none_or(|user| user == "guest") && !url.is_loopback() => {
                 "set `username` and `password_env` to a user of the broker; RabbitMQ accepts \

@@ -14,7 +14,8 @@ pub(crate) fn length(
     code: &'static str,
     out: &mut Diagnostics,
 ) {
-    let (min, max) = (bounds.start(), bounds.end());
+    let min = bounds.start();
+    let max = bounds.end();
     let texts = section.texts(key);
     for text in texts.iter().filter(|text| !bounds.contains(&text.len())) {
         let message = format!("`{key}` has {} bytes", text.len());

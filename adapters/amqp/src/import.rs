@@ -58,12 +58,15 @@ fn convert(path: &Path) -> Result<Conversion, ImportError> {
         let message = "no dynamic shovel is in `parameters`; static shovels are not exported";
         return Err(invalid(1, message.to_owned()));
     }
-    let (mut out, mut brokers) = (Conversion::default(), HashMap::new());
+    let mut out = Conversion::default();
+    let mut brokers = HashMap::new();
     // serde_json keeps no positions, so each entry is found by its `component` key.
     let starts = text
         .match_indices("\"component\"")
         .map(|(offset, _)| offset);
-    let (mut starts, mut line, mut counted) = (starts.fuse(), 1, 0);
+    let mut starts = starts.fuse();
+    let mut line = 1;
+    let mut counted = 0;
     for entry in parameters {
         if let Some(start) = starts.next() {
             line += text[counted..start].matches('\n').count();
@@ -101,7 +104,8 @@ impl Shovel {
         brokers: &mut HashMap<String, String>,
         out: &mut Conversion,
     ) -> Result<(), ShovelError> {
-        let (from_protocol, to_protocol) = (self.protocol("src")?, self.protocol("dest")?);
+        let from_protocol = self.protocol("src")?;
+        let to_protocol = self.protocol("dest")?;
         let from_broker = self.broker("src-uri", from_protocol)?;
         let to_broker = self.broker("dest-uri", to_protocol)?;
         let source = self.source(from_protocol)?;

@@ -58,7 +58,8 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
                 Some(exchange) => exchange_options(exchange, target),
                 None => format!("-r {}", shell_word(target.selection.get(Field::Queue)?)),
             };
-            let (server, payload) = (server_options(target), ClientTarget::PAYLOAD);
+            let server = server_options(target);
+            let payload = ClientTarget::PAYLOAD;
             Some(format!("amqp-publish {server} {destination} -b {payload}"))
         },
     },
@@ -156,7 +157,9 @@ fn server_options(target: &ClientTarget<'_>) -> String {
     let login = target.login_flags("--username", "--password");
     let vhost = target.url.splitn(4, '/').nth(3);
     let vhost = vhost.map(|vhost| format!(" --vhost {}", shell_word(&vhost.replace("%2F", "/"))));
-    let (host, port, vhost) = (target.host, target.port, vhost.unwrap_or_default());
+    let host = target.host;
+    let port = target.port;
+    let vhost = vhost.unwrap_or_default();
     format!("--server {host} --port {port}{tls}{vhost}{login}")
 }
 

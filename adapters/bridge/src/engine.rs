@@ -626,7 +626,8 @@ impl RouteEnds {
 
     /// Makes this the route's configuration. The previous sink receives no more messages.
     pub fn activate(&self) {
-        let (engine, settings) = (self.engine(), &self.0.settings);
+        let engine = self.engine();
+        let settings = &self.0.settings;
         let requests = settings
             .requests
             .map(|limits| (request::service(engine, settings, limits), limits));

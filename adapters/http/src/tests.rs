@@ -32,7 +32,8 @@ fn parse<T: Config>(toml: &str) -> T {
 
 /// Returns the configuration of a component without routes, and the result of checking it.
 fn check<A: Adapter>(toml: &str) -> (ComponentSpec<A>, Diagnostics) {
-    let (section, mut out) = (testing::section(toml), Diagnostics::default());
+    let section = testing::section(toml);
+    let mut out = Diagnostics::default();
     let mut reader = section.reader();
     let mut instance = Instance {
         name: "web".into(),

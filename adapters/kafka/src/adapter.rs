@@ -75,7 +75,8 @@ impl Adapter for KafkaAdapter {
         _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, section) = (&instance.common, &instance.section);
+        let common = &instance.common;
+        let section = &instance.section;
         instance.options.check(common, section, out);
         InstanceCaps::default()
     }
@@ -160,12 +161,11 @@ impl Adapter for KafkaAdapter {
         cx: ComponentContext,
     ) -> Result<(KafkaHandle, Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
-        let (mut ends, mut lost) = (Vec::new(), Vec::new());
+        let mut ends = Vec::new();
+        let mut lost = Vec::new();
         for endpoint in &spec.sources {
-            let (route, source) = (
-                &endpoint.spec.route.name,
-                Source::new(&cx, &broker, endpoint)?,
-            );
+            let route = &endpoint.spec.route.name;
+            let source = Source::new(&cx, &broker, endpoint)?;
             lost.push((route.as_str().into(), source.records_lost().clone()));
             ends.push((Some(route.clone()), End::Source(Box::new(source))));
         }
@@ -192,7 +192,8 @@ impl Adapter for KafkaAdapter {
 }
 
 fn broker(spec: &ComponentSpec<KafkaAdapter>) -> Result<Broker, ComponentError> {
-    let (instance, drain) = (spec.instance(), spec.settings.drain_timeout);
+    let instance = spec.instance();
+    let drain = spec.settings.drain_timeout;
     Broker::new(&instance.name, &instance.common, &instance.options, drain)
 }
 
@@ -252,7 +253,8 @@ async fn run(
     for (route, end) in ends {
         let route = route.as_ref().map(field::display);
         let span = error_span!("broker", broker = %broker.name, route);
-        let (broker, status) = (Arc::clone(&broker), status.connection());
+        let broker = Arc::clone(&broker);
+        let status = status.connection();
         let stop = scope.token().clone();
         let connection = async move {
             let pool = broker.pool.clone();

@@ -102,7 +102,8 @@ impl Client {
             return Some(problem);
         }
         let partition = info.partition(partition)?;
-        let (in_sync, all) = (partition.isr.len(), partition.replicas.len());
+        let in_sync = partition.isr.len();
+        let all = partition.replicas.len();
         (in_sync < all).then(|| {
             let detail = format!(
                 "{in_sync} of the {all} replicas of {topic}-{} are in sync",

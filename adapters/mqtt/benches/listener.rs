@@ -100,7 +100,8 @@ async fn start(
     let route = Route::new(RouteId::new("in"), topic);
     let route_table = MemoryRouteTable::new();
     route_table.add_route("in", RouteSettings::default());
-    let (sink, stopped) = (route_table.sink(&route.id).unwrap(), stop.clone());
+    let sink = route_table.sink(&route.id).unwrap();
+    let stopped = stop.clone();
     tasks.spawn(async move {
         stopped.run_until_cancelled(discard(sink)).await;
     });

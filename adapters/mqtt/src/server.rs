@@ -171,7 +171,8 @@ impl ServerTask {
             store,
             drain,
         } = self;
-        let (sessions, finishing) = (&server.sessions, &server.tenants.finishing_tasks);
+        let sessions = &server.sessions;
+        let finishing = &server.tenants.finishing_tasks;
         let stop_writer = CancellationToken::new();
         let mut writer_task = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
@@ -183,10 +184,8 @@ impl ServerTask {
         let stop = stop.child_token();
         let contexts = server.current_contexts();
         for client in std::mem::take(&mut *sessions.interrupted.lock()) {
-            let (event, name) = (
-                ClientEvent::Disconnected(CloseCause::Lost),
-                &client.session_ref().listener,
-            );
+            let event = ClientEvent::Disconnected(CloseCause::Lost);
+            let name = &client.session_ref().listener;
             for context in contexts.iter().filter(|context| *context.name == **name) {
                 context.handlers.publish_event(&client, event);
             }

@@ -38,7 +38,8 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             false => &[(Field::Topic, "#")],
         },
         client: |target| {
-            let (options, payload) = (mosquitto_options(target), ClientTarget::PAYLOAD);
+            let options = mosquitto_options(target);
+            let payload = ClientTarget::PAYLOAD;
             Some(format!("mosquitto_pub {options} -m {payload} -q 1"))
         },
     },
@@ -79,6 +80,7 @@ fn mosquitto_options(target: &ClientTarget<'_>) -> String {
     } else {
         ""
     };
-    let (login, topic) = (target.login_flags("-u", "-P"), shell_word(target.topic));
+    let login = target.login_flags("-u", "-P");
+    let topic = shell_word(target.topic);
     format!("-h {host} -p {port}{tls}{login} -t {topic}")
 }

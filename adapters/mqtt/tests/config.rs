@@ -32,10 +32,8 @@ fn instance<A: Adapter>(
 ) -> Instance<A> {
     let section = section(toml);
     let mut reader = section.reader();
-    let (common, options) = (
-        reader.read(diagnostics).unwrap(),
-        reader.read(diagnostics).unwrap(),
-    );
+    let common = reader.read(diagnostics).unwrap();
+    let options = reader.read(diagnostics).unwrap();
     reader.finish(diagnostics);
     let mut instance = Instance {
         name: "x".into(),
@@ -61,7 +59,9 @@ fn spec<A: Adapter>(tables: &[&str], diagnostics: &mut Diagnostics) -> Component
 }
 
 fn source<A: Adapter>(table: &str, from: &str) -> (SourceCaps, Diagnostics) {
-    let (settings, section, mut diagnostics) = (settings(), section(from), Diagnostics::default());
+    let settings = settings();
+    let section = section(from);
+    let mut diagnostics = Diagnostics::default();
     let instance = instance::<A>(table, &settings, &mut diagnostics);
     let scope = EndScope {
         route: "r",
@@ -129,10 +129,8 @@ fn invalid_listener_settings_are_reported() {
 
 #[test]
 fn default_session_expiry_follows_the_store() {
-    let (table, mut diagnostics) = (
-        format!("{LISTENER}anonymous_sessions = true"),
-        Diagnostics::default(),
-    );
+    let table = format!("{LISTENER}anonymous_sessions = true");
+    let mut diagnostics = Diagnostics::default();
     let synced = instance::<MqttListener>(&table, &settings(), &mut diagnostics).options;
     let week = SessionExpiry::After(Duration::from_secs(7 * 86_400));
     assert_eq!(synced.session_expiry_max, Some(week));
@@ -231,13 +229,15 @@ async fn probe_logs_in_without_taking_over_the_session() {
     };
     let cx = weida_bridge::MemoryRouteTable::new().context();
     let (server, task) = MqttServer::new(&config, &cx).await.unwrap();
-    let (address, metrics) = (server.addresses().remove(0).1, server.metrics().remove(0).1);
+    let address = server.addresses().remove(0).1;
+    let metrics = server.metrics().remove(0).1;
     let table = format!("url = 'mqtt://{address}'\nmqtt.client_id = 'gw'");
     let spec = spec::<MqttBroker>(&[&table], &mut Diagnostics::default());
     let (_, client) = MqttBroker::build(&spec, cx.clone()).await.unwrap();
     let stop = tokio_util::sync::CancellationToken::new();
     let mut tasks = tokio::task::JoinSet::new();
-    let (for_server, for_client) = (stop.clone(), stop.clone());
+    let for_server = stop.clone();
+    let for_client = stop.clone();
     tasks.spawn(async { drop(task.run(for_server).await) });
     tasks.spawn(async { drop(client.run(for_client).await) });
     let is_connected = || cx.status.snapshot().connects == 1;

@@ -57,7 +57,8 @@ impl Adapter for NatsAdapter {
         _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, section) = (&instance.common, &instance.section);
+        let common = &instance.common;
+        let section = &instance.section;
         instance.options.check(common, section, out);
         InstanceCaps::default()
     }
@@ -120,7 +121,8 @@ impl Adapter for NatsAdapter {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        let (broker, target) = (cx.instance(), sink.target(cx.scope.is_request));
+        let broker = cx.instance();
+        let target = sink.target(cx.scope.is_request);
         sink.check(&target, cx.section, out);
         let max_ack = match target {
             Target::Stream { .. } | Target::Put { .. } if broker.options.nats.sync_always => (
@@ -206,17 +208,13 @@ impl Adapter for NatsAdapter {
         let broker = Arc::new(broker(spec)?);
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
-            let (route, target) = (
-                endpoint.spec.route.name.clone(),
-                describe_source(&endpoint.config),
-            );
+            let route = endpoint.spec.route.name.clone();
+            let target = describe_source(&endpoint.config);
             connections.push((Some(route), target, routes::source(&cx, &broker, endpoint)?));
         }
         for endpoint in &spec.sinks {
-            let (route, target) = (
-                endpoint.spec.route.name.clone(),
-                describe_sink(&endpoint.config),
-            );
+            let route = endpoint.spec.route.name.clone();
+            let target = describe_sink(&endpoint.config);
             connections.push((Some(route), target, routes::sink(&cx, &broker, endpoint)?));
         }
         if connections.is_empty() {
@@ -276,7 +274,9 @@ async fn run(
         let route = route.as_ref().map(field::display);
         let span = error_span!("broker", broker = %broker.name, route);
         let target = format!("broker {:?}{description}", broker.name);
-        let (broker, metrics, stop) = (Arc::clone(&broker), metrics.clone(), scope.token().clone());
+        let broker = Arc::clone(&broker);
+        let metrics = metrics.clone();
+        let stop = scope.token().clone();
         let connector = RouteConnector::new(broker, target, metrics, drain, stop);
         scope.spawn(handler.run(connector).instrument(span));
     }

@@ -104,7 +104,8 @@ impl ClusterLog {
     /// Connects to the next server that accepts, so that one that is down does not hide the state
     /// of the others.
     async fn connect(&self, attempts: &mut usize) -> Result<LibraryConnection, LogError> {
-        let (servers, first) = (self.broker.pool.urls(), *attempts);
+        let servers = self.broker.pool.urls();
+        let first = *attempts;
         let (url, mut connection) = loop {
             let url = &servers[*attempts % servers.len()];
             *attempts += 1;
@@ -191,7 +192,9 @@ impl ClusterLog {
             "batch": READ_LIMITS.0,
             "max_bytes": READ_LIMITS.1,
         });
-        let (client, subject, request) = (&api.client, &subject, &request);
+        let client = &api.client;
+        let subject = &subject;
+        let request = &request;
         let attempt = |delay| {
             Box::pin(async move {
                 if delay > 0 {

@@ -63,7 +63,8 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
 };
 
 fn command(target: &ClientTarget<'_>, verb: &str) -> String {
-    let (url, subject) = (shell_word(target.url), shell_word(target.topic));
+    let url = shell_word(target.url);
+    let subject = shell_word(target.topic);
     let login = target.login_flags("--user", "--password");
     format!("nats -s {url}{login} {verb} {subject}")
 }

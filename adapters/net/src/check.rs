@@ -84,7 +84,8 @@ fn urls(
     section: &Section,
     out: &mut Diagnostics,
 ) -> Vec<BrokerUrl> {
-    let (plain, secure) = (syntax.plain_scheme, syntax.tls_scheme);
+    let plain = syntax.plain_scheme;
+    let secure = syntax.tls_scheme;
     if texts.is_empty() {
         let help = format!("set the broker's address, such as `url = \"{plain}://localhost\"`");
         out.error("E044", section.value("url"), "`url` has no address", help);
@@ -230,7 +231,8 @@ pub fn key_pair(
     let (Some(certificates), Some(mut keys)) = (certificates, keys) else {
         return;
     };
-    let (chain, key) = (chain.display(), key.display());
+    let chain = chain.display();
+    let key = key.display();
     match certified_key(certificates, keys.swap_remove(0)) {
         Ok(_) => {}
         Err(rustls::Error::InconsistentKeys(_)) => report!(out, error "E026" at key_location,

@@ -147,8 +147,10 @@ impl HttpClient {
     /// Creates a client. It connects on its first request.
     #[must_use]
     pub fn new(endpoint: HttpEndpoint, options: HttpOptions) -> Self {
-        let (endpoint, options) = (Arc::new(endpoint), Arc::new(options));
-        let (mut origin, pool) = (endpoint.origin(), Pool::new(&endpoint, &options));
+        let endpoint = Arc::new(endpoint);
+        let options = Arc::new(options);
+        let mut origin = endpoint.origin();
+        let pool = Pool::new(&endpoint, &options);
         let authority = origin.authority().filter(|_| !options.http2);
         let host = authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok());
         if host.is_some() && pool.connector.forwarding_proxy().is_none() {
@@ -218,7 +220,8 @@ impl HttpClient {
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<ResponseBody>, HttpError> {
-        let (pool, limit) = (Arc::clone(&self.pool), self.options.response_timeout);
+        let pool = Arc::clone(&self.pool);
+        let limit = self.options.response_timeout;
         let counted = pool.demand.count_request();
         let mut connection = capture_connection(&mut request);
         let response = ServiceBuilder::new()
@@ -317,7 +320,8 @@ struct Pool {
 impl Pool {
     fn new(endpoint: &Arc<HttpEndpoint>, options: &Arc<HttpOptions>) -> Self {
         let connector = Arc::new(HttpConnector::new(endpoint, options));
-        let (demand, tasks) = (Demand::default(), CancellationToken::new());
+        let demand = Demand::default();
+        let tasks = CancellationToken::new();
         // The pool clones the service twice for each request.
         let shared = Arc::new((Arc::clone(&connector), demand.clone(), Arc::clone(options)));
         let connect = ServiceBuilder::new()

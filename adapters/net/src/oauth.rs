@@ -235,7 +235,8 @@ impl TokenSource {
         if !status.is_success() {
             let texts = ["error", "error_description"].map(|name| json[name].as_str());
             let text = Vec::from_iter(texts.into_iter().flatten()).join(": ");
-            let (plain, encoded) = (secret.expose(), form_encode(secret.expose()));
+            let plain = secret.expose();
+            let encoded = form_encode(secret.expose());
             let text = redact(&text, [plain, &encoded, &self.basic_credentials(&secret)]);
             let mut error = self.error(format_args!("{status} {:?}", Untrusted(&text)));
             error.needs_operator = is_refusal(status);
@@ -285,7 +286,8 @@ impl TokenSource {
         self.client.reset();
         let response = self.client.send_repeatable(request).await;
         let response = response.map_err(|error| self.error(error))?;
-        let (status, mut body) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut body = Vec::new();
         let read = read_body(response.into_body(), MAX_RESPONSE_BYTES, &mut body).await;
         read.map_err(|error| self.error(error))?;
         Ok((status, serde_json::from_slice(&body).unwrap_or_default()))

@@ -193,7 +193,8 @@ impl ServerPool {
         let mut changes = self.state.subscribe();
         let first_generation = changes.borrow().generation;
         loop {
-            let (mut permission, mut wake_at) = (None, None);
+            let mut permission = None;
+            let mut wake_at = None;
             self.state.send_if_modified(|state| {
                 let due_at = state.due_at();
                 let is_due = due_at <= Instant::now();
@@ -336,7 +337,8 @@ impl PoolState {
         if let Some(redirect) = &self.redirect {
             return redirect.url.clone();
         }
-        let (count, now) = (self.servers.len(), Instant::now());
+        let count = self.servers.len();
+        let now = Instant::now();
         let order = (0..count).map(|offset| (self.current + offset) % count);
         let preferred = order.min_by_key(|index| {
             let server = &self.servers[*index];

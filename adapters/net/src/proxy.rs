@@ -136,7 +136,8 @@ impl Proxy {
             Disconnect::new(DisconnectKind::Unreachable, reason)
                 .with_detail(format_args!("{}: {detail}", self.url))
         };
-        let (authority, credentials) = (target.authority(), self.credentials());
+        let authority = target.authority();
+        let credentials = self.credentials();
         // A broker can name the next server to connect to.
         if !authority.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(failed(
@@ -198,7 +199,8 @@ fn is_in_domain(host: &str, domain: &str) -> bool {
 fn covers(entry: &str, server: &BrokerUrl) -> bool {
     let entry = (entry.strip_suffix(&format!(":{}", server.port))).unwrap_or(entry);
     let (name, prefix) = entry.split_once('/').unwrap_or((entry, "128"));
-    let (network, host) = (name.trim_matches(['[', ']']).parse(), server.host.parse());
+    let network = name.trim_matches(['[', ']']).parse();
+    let host = server.host.parse();
     let differing: u128 = match (network, host) {
         (Ok(IpAddr::V4(a)), Ok(IpAddr::V4(b))) => u128::from(a.to_bits() ^ b.to_bits()) << 96,
         (Ok(IpAddr::V6(a)), Ok(IpAddr::V6(b))) => a.to_bits() ^ b.to_bits(),

@@ -85,7 +85,8 @@ pub async fn keep_connected<C: Connector>(
     shutdown: &CancellationToken,
 ) {
     let mut delays = RetryDelays::new(pool.settings());
-    let (mut delay, mut short_connections) = (Duration::ZERO, 0);
+    let mut delay = Duration::ZERO;
+    let mut short_connections = 0;
     loop {
         let waiting = wait_for_attempt(connector, pool, &status, delay);
         let Some(attempt) = shutdown.run_until_cancelled(waiting).await else {
@@ -103,7 +104,8 @@ pub async fn keep_connected<C: Connector>(
                 (failure, retry_in)
             }
             Some(Ok(connection)) => {
-                let (opened, version) = (Instant::now(), connector.version(&connection));
+                let opened = Instant::now();
+                let version = connector.version(&connection);
                 info!(addr = %url, version, "connected");
                 status.set_address(url.to_string());
                 status.set_has_alternatives(pool.urls().len() > 1);

@@ -237,9 +237,11 @@ impl TlsClient {
     /// caused. Create the future once per connection.
     pub async fn rejected(&self) -> CertificateRejected {
         let mut reloads = self.listener.active.subscribe();
-        let (mut trust, mut expiry) = (self.trust, self.next_expiry(self.verified_at));
+        let mut trust = self.trust;
+        let mut expiry = self.next_expiry(self.verified_at);
         loop {
-            let (now, current) = (SystemTime::now(), reloads.borrow_and_update().trust);
+            let now = SystemTime::now();
+            let current = reloads.borrow_and_update().trust;
             if current != trust || expiry.is_some_and(|expiry| expiry <= now) {
                 if let Err(reason) = self.verify() {
                     return reason;

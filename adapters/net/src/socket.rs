@@ -107,7 +107,8 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, room) = (self.get_mut(), buf.remaining());
+        let this = self.get_mut();
+        let room = buf.remaining();
         loop {
             match (&mut this.mode, &mut this.batching) {
                 (Mode::Reactor(socket), batching) => {
@@ -220,7 +221,9 @@ mod tests {
         assert!(socket.read_u8().now_or_never().is_none());
         socket.write_u8(7).now_or_never().unwrap().unwrap();
         socket.shutdown().await.unwrap();
-        let (start, mut input, mut output) = (Instant::now(), Vec::new(), Vec::new());
+        let start = Instant::now();
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         socket.read_to_end(&mut input).await.unwrap();
         assert!(start.elapsed() < Duration::from_millis(5));
         peer.read_to_end(&mut output).await.unwrap();
@@ -244,7 +247,8 @@ mod tests {
         let mut read = tokio::task::JoinSet::new();
         read.spawn(async move { reader.read_u8().await.unwrap() });
         tokio::task::yield_now().await;
-        let (sent, mut received) = (vec![1; 16 << 20], vec![0; 16 << 20]);
+        let sent = vec![1; 16 << 20];
+        let mut received = vec![0; 16 << 20];
         tokio::try_join!(writer.write_all(&sent), peer.read_exact(&mut received)).unwrap();
         assert!(sent == received);
         peer.write_u8(7).await.unwrap();

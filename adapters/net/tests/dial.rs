@@ -72,7 +72,8 @@ fn server_config(certificate: &TestCert, folder: &Path) -> ServerTlsConfig {
 
 #[tokio::test]
 async fn reloaded_certificate_is_served_after_the_commit() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
     let client = ClientTlsConfig {
         ca_file: Some(ca.write_to(folder.path()).unwrap().into()),
         ..ClientTlsConfig::default()
@@ -103,7 +104,8 @@ async fn reloaded_certificate_is_served_after_the_commit() {
 
 #[test]
 fn check_reports_an_expired_certificate_and_a_mismatched_key() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
     let certificate = TestCert {
         key_pem: ca.client("other").unwrap().key_pem,
         ..ca.expired_server("localhost").unwrap()
@@ -156,7 +158,8 @@ fn pinned(certificates: &[&TestCert]) -> ClientTlsConfig {
 
 #[tokio::test]
 async fn pin_alone_decides_and_the_broker_must_have_the_key() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
     let ours = ca.expired_server("elsewhere").unwrap();
     let other = ca.server(&["127.0.0.1"]).unwrap();
     for version in [&TLS12, &TLS13] {
@@ -181,7 +184,8 @@ async fn pin_alone_decides_and_the_broker_must_have_the_key() {
 
 #[tokio::test]
 async fn certificate_in_ca_file_matches_only_itself_until_it_expires() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
     let [ours, other] = [(); 2].map(|()| ca.server(&["elsewhere"]).unwrap());
     let expired = ca.expired_server("elsewhere").unwrap();
     let file = folder.path().join("trusted.pem");
@@ -242,7 +246,8 @@ async fn websocket_carries_a_byte_stream_in_both_directions() {
         let mut socket = tungstenite::accept(socket).unwrap();
         socket.write(Message::binary(&b"hello"[..])).unwrap();
         socket.send(Message::Ping("there?".into())).unwrap();
-        let (mut received, mut has_pong) = (Vec::new(), false);
+        let mut received = Vec::new();
+        let mut has_pong = false;
         loop {
             match socket.read().unwrap() {
                 Message::Binary(bytes) => received.extend(bytes),

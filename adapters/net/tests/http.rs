@@ -58,10 +58,8 @@ async fn serve(
         }
     });
     let stream = TokioIo::new(stream);
-    let (http1, http2) = (
-        http1::Builder::new(),
-        http2::Builder::new(TokioExecutor::new()),
-    );
+    let http1 = http1::Builder::new();
+    let http2 = http2::Builder::new(TokioExecutor::new());
     drop(match is_http2 {
         true => http2.serve_connection(stream, service).await,
         false => http1.serve_connection(stream, service).await,
@@ -76,7 +74,8 @@ fn client(url: &str, options: HttpOptions) -> HttpClient {
 async fn start(options: HttpOptions) -> (HttpClient, Arc<Counts>, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let (counts, mut task) = (Arc::<Counts>::default(), JoinSet::new());
+    let counts = Arc::<Counts>::default();
+    let mut task = JoinSet::new();
     let shared = Arc::clone(&counts);
     task.spawn(async move {
         let mut connections = JoinSet::new();
@@ -92,7 +91,8 @@ fn request(path: &str) -> Request<Bytes> {
 }
 
 async fn post(client: &HttpClient, path: &str) -> Result<String, HttpError> {
-    let (response, mut body) = (client.send(request(path).map(full_body)).await?, Vec::new());
+    let response = client.send(request(path).map(full_body)).await?;
+    let mut body = Vec::new();
     (read_body(response.into_body(), 1024, &mut body).await).unwrap();
     Ok(String::from_utf8(body).unwrap())
 }
@@ -190,7 +190,8 @@ async fn error_says_whether_the_request_may_have_arrived() {
 
 #[tokio::test]
 async fn http2_over_tls_returns_trailers_once_the_ca_file_is_renewed() {
-    let (folder, ca) = (tempfile::tempdir().unwrap(), TestCa::new().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
     let certificate = ca.server(&["127.0.0.1"]).unwrap();
     let (chain, key) = certificate.write_to(folder.path(), "server").unwrap();
     let section = testing::section(&format!("cert_file = {chain:?}\nkey_file = {key:?}"));
@@ -220,7 +221,8 @@ async fn http2_over_tls_returns_trailers_once_the_ca_file_is_renewed() {
     client.check_reachable().await.unwrap_err();
 
     ca.write_to(folder.path()).unwrap();
-    let (response, mut body) = (client.send_repeatable(request("/a")).await, Vec::new());
+    let response = client.send_repeatable(request("/a")).await;
+    let mut body = Vec::new();
     let trailers = read_body(response.unwrap().into_body(), 1024, &mut body).await;
     assert_eq!(trailers.unwrap().unwrap()["end"], "1");
     assert!(body.starts_with(format!("{url}/a ").as_bytes()));

@@ -35,7 +35,8 @@ async fn start() -> (TokenSource, Arc<Mutex<Endpoint>>, JoinSet<()>) {
         listener.local_addr().unwrap()
     ));
     let config = section.parse(&mut Diagnostics::default()).unwrap();
-    let (endpoint, mut tasks) = (Arc::<Mutex<Endpoint>>::default(), JoinSet::new());
+    let endpoint = Arc::<Mutex<Endpoint>>::default();
+    let mut tasks = JoinSet::new();
     let shared = Arc::clone(&endpoint);
     let respond = move |request: Request<Incoming>| {
         let endpoint = Arc::clone(&shared);
@@ -56,7 +57,8 @@ async fn start() -> (TokenSource, Arc<Mutex<Endpoint>>, JoinSet<()>) {
     tasks.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let (stream, service) = (TokioIo::new(stream), service_fn(respond.clone()));
+            let stream = TokioIo::new(stream);
+            let service = service_fn(respond.clone());
             connections.spawn(http1::Builder::new().serve_connection(stream, service));
         }
     });

@@ -14,7 +14,8 @@ use weida_testkit::free_address;
 const CREDENTIALS: &str = "YW5uOlNlY3JldDE=";
 
 fn broker(keys: &str) -> (BrokerConfig, Diagnostics) {
-    let (section, mut out) = (testing::section(keys), Diagnostics::default());
+    let section = testing::section(keys);
+    let mut out = Diagnostics::default();
     let config = section.parse(&mut out).unwrap();
     let mut out = Diagnostics::default();
     check::broker(&URLS, &config, section.has("password"), &section, &mut out);
@@ -32,7 +33,8 @@ async fn start() -> (TcpListener, BrokerConfig) {
 
 /// Answers one request, and returns its head.
 async fn answer(proxy: &TcpListener, response: &str) -> (String, TcpStream) {
-    let (mut stream, mut head) = (proxy.accept().await.unwrap().0, String::new());
+    let mut stream = proxy.accept().await.unwrap().0;
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap().into());
     }
@@ -42,7 +44,8 @@ async fn answer(proxy: &TcpListener, response: &str) -> (String, TcpStream) {
 
 #[tokio::test]
 async fn tunnel_keeps_the_greeting_that_follows_the_proxys_response() {
-    let ((proxy, config), url) = (start().await, URLS.parse("http://[fd00::7]:1883").unwrap());
+    let (proxy, config) = start().await;
+    let url = URLS.parse("http://[fd00::7]:1883").unwrap();
     let response = "HTTP/1.0 200 Connection established\r\nVia: x\r\n\r\nH";
     let (stream, (head, _open)) =
         tokio::join!(dial_broker(&url, &config, &[]), answer(&proxy, response));
@@ -53,7 +56,8 @@ async fn tunnel_keeps_the_greeting_that_follows_the_proxys_response() {
 
 #[tokio::test]
 async fn refusal_names_the_proxy_and_hides_the_login() {
-    let ((proxy, config), url) = (start().await, URLS.parse("http://a.invalid").unwrap());
+    let (proxy, config) = start().await;
+    let url = URLS.parse("http://a.invalid").unwrap();
     let echo = format!("HTTP/1.1 407 Secret1 {CREDENTIALS}\r\n\r\n");
     for (response, expected, needs_operator) in [
         (&*echo, "\"HTTP/1.1 407 *** ***\"", true),
@@ -63,7 +67,8 @@ async fn refusal_names_the_proxy_and_hides_the_login() {
         (&"x".repeat(20_000), "too long", false),
     ] {
         let (result, _) = tokio::join!(dial_broker(&url, &config, &[]), answer(&proxy, response));
-        let (error, address) = (result.unwrap_err(), proxy.local_addr().unwrap());
+        let error = result.unwrap_err();
+        let address = proxy.local_addr().unwrap();
         let text = error.to_string();
         assert!(text.contains(expected), "{text}");
         assert!(text.contains(&address.to_string()), "{text}");

@@ -76,7 +76,8 @@ async fn attempts(
     count: usize,
     scenario: impl AsyncFnOnce(&BrokerStatus),
 ) -> Vec<String> {
-    let (status, shutdown) = (BrokerStatus::default(), CancellationToken::new());
+    let status = BrokerStatus::default();
+    let shutdown = CancellationToken::new();
     let first = ScriptedConnector {
         start: Instant::now(),
         attempts: Arc::default(),

@@ -111,7 +111,8 @@ impl Adapter for WeidaAdapter {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SourceCaps {
-        let (pattern, binds) = (source.pattern(), source.path().is_some());
+        let pattern = source.pattern();
+        let binds = source.path().is_some();
         source.pattern = Some(pattern);
         source.check_topic(cx.section, out);
         source.check_queue_keys(cx.section, out);
@@ -155,7 +156,8 @@ impl Adapter for WeidaAdapter {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        let (pattern, binds) = (sink.pattern(), sink.path().is_some());
+        let pattern = sink.pattern();
+        let binds = sink.path().is_some();
         sink.pattern = Some(pattern);
         sink.check_queue_keys(cx.section, out);
         let caps = match pattern {
@@ -283,7 +285,8 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
     }
     let mut consumed = BTreeMap::new();
     for source in &spec.sources {
-        let (config, route) = (&source.config, &source.spec.route.name);
+        let config = &source.config;
+        let route = &source.spec.route.name;
         if config.pattern() == SourcePattern::Queue
             && let Some(first) = consumed.insert((&config.weida, &config.subscription), route)
         {

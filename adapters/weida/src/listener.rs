@@ -225,7 +225,8 @@ impl Listener {
 
     /// Starts accepting connections, unless the listener is already open.
     pub(crate) async fn open(&self) -> Result<(), ComponentError> {
-        let (namespace, address) = (&self.namespace, self.port.configured);
+        let namespace = &self.namespace;
+        let address = self.port.configured;
         let Some((socket, tls)) = self.port.unopened.lock().take() else {
             return Ok(());
         };
@@ -278,7 +279,8 @@ impl Listener {
 
     /// Applies the ACL to a publisher's current and future subscriptions.
     fn enforce_acl(&self, publisher: &Publisher, stats: &Arc<RouteStats>) {
-        let (acl, stats) = (self.acl().clone(), Arc::clone(stats));
+        let acl = self.acl().clone();
+        let stats = Arc::clone(stats);
         let sinks = Arc::clone(&self.namespace.publishing_sinks);
         publisher.set_admission(move |request| {
             if acl.may_subscribe(request) {

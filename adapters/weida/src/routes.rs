@@ -174,7 +174,8 @@ impl ActiveRoutes {
                 let stop = context.stop_sources.child_token();
                 self.source_guards
                     .insert(route.id().clone(), stop.clone().drop_guard());
-                let (runtime, tls) = (context.runtime.clone(), context.client_tls());
+                let runtime = context.runtime.clone();
+                let tls = context.client_tls();
                 let source = QueueSource::new(route, &config).run(runtime, tls, stop);
                 tasks.push(Box::pin(context.phases.track(source)));
             } else {
@@ -226,7 +227,8 @@ impl ActiveRoutes {
                     publishers.filter_map(|listener| listener.publisher(path, route.stats()));
                 let publishers = Arc::new(Publishers(publishers.collect()));
                 table.set_fan_out(route.id(), Arc::<Publishers>::downgrade(&publishers));
-                let (completer, requested) = (sink.completer(), Arc::new(Notify::new()));
+                let completer = sink.completer();
+                let requested = Arc::new(Notify::new());
                 for listener in listeners {
                     listener.publishing_sinks().add(path, &requested);
                 }
@@ -266,7 +268,9 @@ fn source_task(
 ) -> Option<BoxFuture<'static, ()>> {
     listener.access().add_source(path, route.stats());
     let max_bytes = route.max_message_bytes().min(listener.max_message_bytes);
-    let (acl, source, route) = (listener.acl().clone(), route.source(), Arc::clone(route));
+    let acl = listener.acl().clone();
+    let source = route.source();
+    let route = Arc::clone(route);
     if pattern == SourcePattern::Reply {
         let replier = listener.replier(path)?;
         let task = ReplySource {
@@ -296,7 +300,8 @@ impl Destination {
         context: &RuntimeContext,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
-        let (url, link): (Arc<str>, _) = (config.weida.as_str().into(), LinkState::new());
+        let url: Arc<str> = config.weida.as_str().into();
+        let link = LinkState::new();
         let stop = context.stop_sinks.child_token();
         let endpoint = match config.pattern() {
             SinkPattern::Request => {
@@ -332,7 +337,8 @@ impl Destination {
         sink: SinkHandle,
         stop: CancellationToken,
     ) {
-        let (url, link) = (Arc::clone(&self.url), self.link.clone());
+        let url = Arc::clone(&self.url);
+        let link = self.link.clone();
         match &self.endpoint {
             ClientSocket::Pusher(pusher) => {
                 let requests = receive_requests(pusher, &self.link, sink.completer());
@@ -394,15 +400,11 @@ impl Subscription {
             source_guard: None,
             _connected: stop.clone().drop_guard(),
         };
-        let (subscriber, demand) = (
-            Arc::clone(&subscription.subscriber),
-            Arc::clone(&subscription.demand),
-        );
-        let (url, link, stats) = (
-            Arc::clone(url),
-            subscription.link.clone(),
-            Arc::clone(&subscription.stats),
-        );
+        let subscriber = Arc::clone(&subscription.subscriber);
+        let demand = Arc::clone(&subscription.demand);
+        let url = Arc::clone(url);
+        let link = subscription.link.clone();
+        let stats = Arc::clone(&subscription.stats);
         tasks.push(Box::pin(async move {
             // The runtime remembers the filters, and sends them on every connection.
             let mut subscribed_filters = demand.subscribe_initial(&subscriber).await;

@@ -74,7 +74,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             .all(|message| message.starts_with(['A', 'B']))
     );
 
-    let (mut forwarded, mut subscriptions) = (Vec::new(), Vec::new());
+    let mut forwarded = Vec::new();
+    let mut subscriptions = Vec::new();
     // The two cancellations are the last messages through the proxy.
     while subscriptions.len() < 4 {
         let message = timeout(Duration::from_secs(5), tap.recv()).await??;

@@ -76,10 +76,12 @@ async fn run_client(context: Context, client: usize) -> Result<(), ZmqError> {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
-    let (front, back) = (RouterSocket::new(&context)?, RouterSocket::new(&context)?);
+    let front = RouterSocket::new(&context)?;
+    let back = RouterSocket::new(&context)?;
     front.bind(FRONT)?;
     back.bind(BACK)?;
-    let (mut workers, mut clients) = (JoinSet::new(), JoinSet::new());
+    let mut workers = JoinSet::new();
+    let mut clients = JoinSet::new();
     for job_time in [1, 20] {
         let job_time = Duration::from_millis(job_time);
         let context = context.clone();

@@ -23,7 +23,8 @@ pub(crate) async fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::
     let [role, endpoint, size, count] = arguments else {
         return Err("usage: perf pull|push|rep|req ENDPOINT SIZE COUNT".into());
     };
-    let (size, count): (usize, u64) = (size.parse()?, count.parse()?);
+    let size: usize = size.parse()?;
+    let count: u64 = count.parse()?;
     if count < 2 {
         return Err("COUNT must be at least 2".into());
     }

@@ -32,7 +32,9 @@ pub(crate) async fn main() -> ExitCode {
 pub(crate) async fn run(
     mut arguments: impl Iterator<Item = String>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let (mut endpoint, mut allowed, mut users) = (None, Vec::new(), Vec::new());
+    let mut endpoint = None;
+    let mut allowed = Vec::new();
+    let mut users = Vec::new();
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or("the last option needs a value")?;
         match name.as_str() {

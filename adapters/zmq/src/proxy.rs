@@ -295,7 +295,8 @@ async fn run(
     let mut stats = ProxyStatistics::default();
     let mut paused = false;
     // The message in each direction that was received but not sent yet.
-    let (mut to_back, mut to_front) = (None::<Message>, None::<Message>);
+    let mut to_back = None::<Message>;
+    let mut to_front = None::<Message>;
     // A socket that only sends or only receives disables one direction.
     let forwards_to_back = can_receive(frontend) && can_send(backend);
     let forwards_to_front = can_receive(backend) && can_send(frontend);

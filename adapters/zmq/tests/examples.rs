@@ -58,10 +58,8 @@ fn ipc_endpoint() -> (tempfile::TempDir, String) {
 async fn perf_example_runs_all_roles() {
     for (binds, connects) in [("pull", "push"), ("rep", "req")] {
         let (_dir, endpoint) = ipc_endpoint();
-        let (server, client) = (
-            arguments([binds, &endpoint, "64", "500"]),
-            arguments([connects, &endpoint, "64", "500"]),
-        );
+        let server = arguments([binds, &endpoint, "64", "500"]);
+        let client = arguments([connects, &endpoint, "64", "500"]);
         let both = async { tokio::join!(perf::run(&server), perf::run(&client)) };
         let (server, client) = timeout(Duration::from_secs(20), both).await.unwrap();
         server.unwrap();
@@ -83,10 +81,8 @@ async fn xpub_refuse_example_admits_and_refuses() {
         xpub_refuse::run(arguments(["--bind", &endpoint, "--allow", "ticks."]).into_iter());
     let scenario = async {
         let context = Context::new();
-        let (ann, eve) = (
-            SubSocket::new(&context).unwrap(),
-            SubSocket::new(&context).unwrap(),
-        );
+        let ann = SubSocket::new(&context).unwrap();
+        let eve = SubSocket::new(&context).unwrap();
         let mut errors = eve.monitor(EventKind::PEER_ERROR);
         ann.subscribe("ticks.").unwrap();
         ann.connect(&endpoint).unwrap();

@@ -58,7 +58,8 @@ impl Broker {
         let queue = COUNTED_QUEUE;
         client.delete(queue).await;
         client.queue(queue).await;
-        let (options, table) = (QueueBindOptions::default(), FieldTable::default());
+        let options = QueueBindOptions::default();
+        let table = FieldTable::default();
         let bound =
             client
                 .channel
@@ -106,7 +107,8 @@ pub(crate) struct CountingConsumer {
 pub(crate) async fn measure_rate(arrived: &ArrivalCounter, length: RunLength) -> BenchResult<f64> {
     let warm = timeout(TIMEOUT, arrived.wait_for(WARM_UP)).await;
     warm.map_err(|_| "timed out during the warm-up")?;
-    let (started, first) = (Instant::now(), arrived.get());
+    let started = Instant::now();
+    let first = arrived.get();
     match length {
         RunLength::Time(time) => sleep(time).await,
         RunLength::Operations(total) => {

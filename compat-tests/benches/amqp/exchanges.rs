@@ -52,7 +52,8 @@ pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> BenchR
     let client = broker.rabbit.client().await;
     let mut publishing = JoinSet::new();
     publishing.spawn(async move {
-        let (body, mut confirms) = (payload(), FuturesUnordered::new());
+        let body = payload();
+        let mut confirms = FuturesUnordered::new();
         loop {
             if confirms.len() >= usize::from(WINDOW) {
                 confirms.next().await;
@@ -62,7 +63,8 @@ pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> BenchR
                 ..BasicPublishOptions::default()
             };
             let properties = BasicProperties::default().with_delivery_mode(2);
-            let (exchange, key) = ("amq.topic".into(), "bench.topic".into());
+            let exchange = "amq.topic".into();
+            let key = "bench.topic".into();
             let sent = client
                 .channel
                 .basic_publish(exchange, key, options, &body, properties);
@@ -80,7 +82,8 @@ pub(crate) async fn direct_publish_like_gateway(
     length: RunLength,
 ) -> BenchResult<f64> {
     let counted = broker.start_counting_consumer(ROUTING_KEY).await;
-    let (client, body) = (broker.rabbit.client().await, payload());
+    let client = broker.rabbit.client().await;
+    let body = payload();
     let options = BasicPublishOptions {
         mandatory: true,
         ..BasicPublishOptions::default()
@@ -95,7 +98,8 @@ pub(crate) async fn direct_publish_like_gateway(
             .with_delivery_mode(2)
             .with_message_id(format!("{number:032x}").into())
             .with_headers(headers.clone());
-        let (exchange, key) = ("amq.topic".into(), ROUTING_KEY.into());
+        let exchange = "amq.topic".into();
+        let key = ROUTING_KEY.into();
         let sent = client
             .channel
             .basic_publish(exchange, key, options, &body, properties);

@@ -65,7 +65,8 @@ ack_on = "receipt""#
 pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "theirs", length).await;
     let client = broker.prefetch_client().await;
-    let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
+    let options = BasicConsumeOptions::default();
+    let table = FieldTable::default();
     let consumer = client
         .channel
         .basic_consume("theirs".into(), "".into(), options, table);
@@ -100,8 +101,10 @@ ack_on = "accepted""#
 pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "theirs", length).await;
     let counted = broker.start_counting_consumer("moved").await;
-    let (reader, writer) = (broker.prefetch_client().await, broker.rabbit.client().await);
-    let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
+    let reader = broker.prefetch_client().await;
+    let writer = broker.rabbit.client().await;
+    let options = BasicConsumeOptions::default();
+    let table = FieldTable::default();
     let consumer = reader
         .channel
         .basic_consume("theirs".into(), "".into(), options, table);
@@ -113,7 +116,8 @@ pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> BenchR
             ..BasicPublishOptions::default()
         };
         let properties = BasicProperties::default().with_delivery_mode(2);
-        let (exchange, key) = ("amq.topic".into(), "moved".into());
+        let exchange = "amq.topic".into();
+        let key = "moved".into();
         let sent = writer
             .channel
             .basic_publish(exchange, key, options, &delivery.data, properties);

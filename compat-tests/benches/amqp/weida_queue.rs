@@ -31,7 +31,8 @@ const RETRY: Duration = Duration::from_millis(1);
 /// Serves a queue with the released broker, and prints its URL.
 pub(crate) async fn serve_published_broker() -> BenchResult {
     let runtime = weida_published::Runtime::new(weida_published::RuntimeConfig::default())?;
-    let (listener, identity) = (runtime.listener(), weida_published::Identity::generate()?);
+    let listener = runtime.listener();
+    let identity = weida_published::Identity::generate()?;
     let key = identity.fingerprint()?;
     let binding = listener.bind_quic("127.0.0.1:0".parse()?, identity).await?;
     // The defaults would refuse a part of this load.
@@ -87,12 +88,14 @@ async fn measure_weida(url: &str, length: RunLength) -> BenchResult<f64> {
 }
 
 pub(crate) async fn quorum_queue(broker: &Broker, length: RunLength) -> BenchResult<f64> {
-    let (producer, queue) = (broker.rabbit.client().await, "quorum");
+    let producer = broker.rabbit.client().await;
+    let queue = "quorum";
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.into()));
     producer.queue_with(queue, arguments).await;
     let client = broker.prefetch_client().await;
-    let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
+    let options = BasicConsumeOptions::default();
+    let table = FieldTable::default();
     let channel = &client.channel;
     let mut consumer = channel
         .basic_consume(queue.into(), "".into(), options, table)
@@ -106,7 +109,8 @@ pub(crate) async fn quorum_queue(broker: &Broker, length: RunLength) -> BenchRes
     });
     let send = async || {
         let persistent = BasicProperties::default().with_delivery_mode(2);
-        let (channel, options) = (&producer.channel, BasicPublishOptions::default());
+        let channel = &producer.channel;
+        let options = BasicPublishOptions::default();
         let sent = channel.basic_publish("".into(), queue.into(), options, &PAYLOAD, persistent);
         match sent.await?.await?.is_ack() {
             true => Ok(()),

@@ -142,7 +142,8 @@ async fn throughput(cluster: &Cluster, sizes: Sizes) -> BenchResult<f64> {
     let mut traffic =
         Traffic::start(&cluster.listeners, sizes.idle_clients, sizes.publishers).await?;
     sleep(sizes.window / 2).await;
-    let (before, start) = (traffic.arrived()?, Instant::now());
+    let before = traffic.arrived()?;
+    let start = Instant::now();
     sleep(sizes.window).await;
     Ok((traffic.arrived()? - before) / start.elapsed().as_secs_f64())
 }
@@ -156,10 +157,13 @@ async fn idle(cluster: &Cluster, name: &str, sizes: Sizes) -> BenchResult<[f64; 
         devices::connect_within(&cluster.listeners, 0..sizes.idle_clients, true, TIMEOUT).await;
     println!("  {name}: {} in {:.1?}", devices.len(), start.elapsed());
     sleep(sizes.window * 2).await;
-    let (before, start) = (cluster.usage()?, Instant::now());
+    let before = cluster.usage()?;
+    let start = Instant::now();
     sleep(sizes.window * 3).await;
-    let (after, seconds) = (cluster.usage()?, start.elapsed().as_secs_f64());
-    let (mut cpu, mut memory) = (0.0, 0.0);
+    let after = cluster.usage()?;
+    let seconds = start.elapsed().as_secs_f64();
+    let mut cpu = 0.0;
+    let mut memory = 0.0;
     for (index, group) in ["gateways", "servers"].into_iter().enumerate() {
         let percent = 100.0 * (after[index].cpu_seconds - before[index].cpu_seconds) / seconds;
         let mib = after[index].resident_bytes / f64::from(1 << 20);

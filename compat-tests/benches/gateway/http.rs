@@ -31,7 +31,8 @@ pub(crate) async fn rate(
     length: RunLength,
     connections: u64,
 ) -> BenchResult<f64> {
-    let (folder, address) = (tempfile::tempdir()?, free_address());
+    let folder = tempfile::tempdir()?;
+    let address = free_address();
     let config = format!(
         "daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
          http {{
@@ -67,7 +68,8 @@ async fn through_gateway(
     length: RunLength,
     connections: u64,
 ) -> BenchResult<f64> {
-    let (listener, is_ordered) = (free_address(), connections == 1);
+    let listener = free_address();
+    let is_ordered = connections == 1;
     let _gateway = Gateway::start(&format!(
         "[[listener]]\nname = 'load'\nprotocol = 'mqtt'\nbind = '{listener}'\n\
          auth = ['anonymous']\nmqtt = {{ group = 'load', receive_maximum = {WINDOW} }}\n\
@@ -80,7 +82,8 @@ async fn through_gateway(
     .await;
     let (mut publisher, reading) = client::publisher(listener, "in/a").await?;
     let acks = Receiver::new(|acks| client::count_packets(reading, None, PUBACK, acks));
-    let (start, mut sent) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut sent = 0;
     while !is_over(length, start, sent) {
         sent += BURST;
         timeout(TIMEOUT, acks.arrived.wait_for(sent.saturating_sub(WINDOW))).await?;
@@ -92,7 +95,8 @@ async fn through_gateway(
 }
 
 async fn bare(nginx: SocketAddr, length: RunLength, connections: u64) -> BenchResult<f64> {
-    let (mut drivers, mut senders) = (JoinSet::new(), JoinSet::<BenchResult<u64>>::new());
+    let mut drivers = JoinSet::new();
+    let mut senders = JoinSet::<BenchResult<u64>>::new();
     let start = Instant::now();
     for _ in 0..connections {
         let stream = TcpStream::connect(nginx).await?;

@@ -24,7 +24,8 @@ pub(crate) async fn memory(use_gateway: bool) -> BenchResult<f64> {
         return measure(&bridge.process, bridge.mqtt, broker).await;
     }
     // The other cases start a larger configuration, with a weida listener.
-    let (folder, listener) = (tempfile::tempdir()?, free_address());
+    let folder = tempfile::tempdir()?;
+    let listener = free_address();
     let config = format!(
         "[gateway]\ndata_dir = '.'\n[admin]\nbind = '127.0.0.1:0'\n\
          [[listener]]\nname = 'in'\nprotocol = 'mqtt'\nbind = '{listener}'\nauth = ['anonymous']\n\

@@ -118,7 +118,8 @@ pub(crate) async fn latency(
 pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> {
     let destination = mosquitto::start("").await;
     let mut gateway = gateway_to(destination.address, 0).await;
-    let (source, admin) = (gateway.mqtt, gateway.admin);
+    let source = gateway.mqtt;
+    let admin = gateway.admin;
     let half = match length {
         RunLength::Time(time) => time / 2,
         RunLength::Operations(_) => Duration::from_millis(100),

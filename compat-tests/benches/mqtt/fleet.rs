@@ -115,7 +115,8 @@ impl Fleet {
         let mut ticks = interval(MESSAGE_INTERVAL);
         for index in 0..count {
             ticks.tick().await;
-            let (number, id) = (index as usize % self.clients, (index % 65_535) as u16 + 1);
+            let number = index as usize % self.clients;
+            let id = (index % 65_535) as u16 + 1;
             let nanos = self.epoch.elapsed().as_nanos() as u64;
             writing
                 .write_all(&publish_packet(number, id, nanos))
@@ -181,7 +182,8 @@ pub(crate) async fn run(contender: Contender, options: &Options) -> BenchResult<
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
-    let (dir, count) = (tempfile::tempdir()?, clients as u64);
+    let dir = tempfile::tempdir()?;
+    let count = clients as u64;
     let fleet = Arc::new(Fleet {
         address: free_address(),
         clients,

@@ -67,7 +67,8 @@ impl Brokers {
         path: Path,
         length: RunLength,
     ) -> BenchResult<Sample> {
-        let (port, mqtt) = (self.nats.port, self.mosquitto.address);
+        let port = self.nats.port;
+        let mqtt = self.mosquitto.address;
         let (publisher, subject) = match path {
             Path::SubjectToSubject => (Publisher::nats(port, "in").await, "out"),
             Path::MqttToSubject => (Publisher::mqtt(mqtt, "in", 1).await, "out"),
@@ -118,7 +119,8 @@ overflow = "drop-newest""#
             r#"{ broker = "nats", subject = "S.out", expect_stream = "S" }"#
         }
     };
-    let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
+    let nats = brokers.nats.url();
+    let mqtt = brokers.mosquitto.address;
     let mut config = format!(
         r#"
 [[broker]]
@@ -187,7 +189,8 @@ async fn mq_bridge(
     kafka: &SharedKafka,
 ) -> BenchResult<Sample> {
     let brokers = Brokers::start(path, kafka).await;
-    let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
+    let nats = brokers.nats.url();
+    let mqtt = brokers.mosquitto.address;
     let (kafka, topic) = brokers.kafka();
     let input = match path {
         Path::KafkaToStream => format!(

@@ -41,7 +41,8 @@ impl SharedKafka {
 impl Topic {
     /// Counts the records that Kafka has replicated.
     pub(crate) fn count(&self) -> Receiver {
-        let (client, call) = (self.client.clone(), json!(["ends", self.name, PARTITIONS]));
+        let client = self.client.clone();
+        let call = json!(["ends", self.name, PARTITIONS]);
         Receiver::new(async move |arrived| {
             let mut counted = 0;
             while let Ok(ends) = client.try_call(&call).await {

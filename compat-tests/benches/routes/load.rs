@@ -57,7 +57,8 @@ impl Flow {
             RunLength::Operations(_) => RunLength::Operations(self.window),
         };
         self.send(warm_up).await?;
-        let (start, cpu_before) = (Instant::now(), process.cpu_time()?);
+        let start = Instant::now();
+        let cpu_before = process.cpu_time()?;
         let messages = self.send(length).await? as f64;
         let cpu = process.cpu_time()?.saturating_sub(cpu_before);
         Ok(Sample {
@@ -71,7 +72,8 @@ impl Flow {
     async fn send(&mut self, length: RunLength) -> BenchResult<u64> {
         let arrived = &*self.subscriber.arrived;
         let acks = self.publisher.acks().map(|acks| acks.arrived.clone());
-        let (start, mut sent) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut sent = 0;
         let mut counters = vec![(arrived, self.window)];
         counters.extend(acks.as_deref().map(|acks| (acks, MAX_UNACKED)));
         counters.iter().for_each(|(counter, _)| counter.reset());

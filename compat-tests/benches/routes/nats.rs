@@ -70,7 +70,9 @@ impl NatsClient {
 
     /// Counts messages until the connection ends.
     pub(crate) async fn count(mut self, arrived: Arc<ArrivalCounter>) -> io::Result<()> {
-        let (mut line, mut body, mut received) = (String::new(), Vec::new(), 0);
+        let mut line = String::new();
+        let mut body = Vec::new();
+        let mut received = 0;
         while self.stream.read_line(&mut line).await? > 0 {
             if line.starts_with("MSG ") || line.starts_with("HMSG ") {
                 let size = line.trim_end().rsplit(' ').next().unwrap();

@@ -158,7 +158,8 @@ pub(crate) async fn wait_until_flowing(
 
 /// Measures two weida peers without a gateway.
 pub(crate) async fn weida_direct(payload_bytes: usize, length: RunLength) -> BenchResult<f64> {
-    let (one, other) = (runtime(), runtime());
+    let one = runtime();
+    let other = runtime();
     let (listener, _binding, url) = bind(&one).await;
     let publisher = listener.publisher("/bench").unwrap();
     let receiver = Receiver::weida(&other, &url).await;

@@ -46,7 +46,8 @@ impl TestCa {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
         let cert = params.self_signed(&key)?;
-        let (pem, der) = (cert.pem(), cert.der().to_vec());
+        let pem = cert.pem();
+        let der = cert.der().to_vec();
         Ok(Self {
             issuer: Issuer::new(params, key),
             pem,
@@ -144,10 +145,8 @@ impl TestCert {
     ///
     /// Fails if a file cannot be written.
     pub fn write_to(&self, dir: &Path, name: &str) -> io::Result<(PathBuf, PathBuf)> {
-        let (cert, key) = (
-            dir.join(format!("{name}.pem")),
-            dir.join(format!("{name}.key")),
-        );
+        let cert = dir.join(format!("{name}.pem"));
+        let key = dir.join(format!("{name}.key"));
         fs::write(&cert, &self.cert_pem)?;
         let mut private = fs::OpenOptions::new();
         private.write(true).create(true).truncate(true).mode(0o600);

@@ -81,8 +81,11 @@ impl Load {
         let (start_signal, started) = tokio::sync::watch::channel(None::<Instant>);
         let mut tasks = JoinSet::new();
         for worker in 0..workers {
-            let (load, payload, target) = (self.clone(), payload.clone(), target(worker));
-            let (barrier, started) = (std::sync::Arc::clone(&barrier), started.clone());
+            let load = self.clone();
+            let payload = payload.clone();
+            let target = target(worker);
+            let barrier = std::sync::Arc::clone(&barrier);
+            let started = started.clone();
             tasks.spawn(async move {
                 let mut state = Worker {
                     load,

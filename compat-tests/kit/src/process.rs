@@ -454,7 +454,8 @@ impl Process {
             let text = || self.transcript.to_string();
             if let Ok(Some(status)) = self.child.try_wait() {
                 self.join_readers();
-                let (program, transcript) = (self.name.clone(), self.transcript.to_string());
+                let program = self.name.clone();
+                let transcript = self.transcript.to_string();
                 return Err(SpawnError::Exited {
                     program,
                     status,

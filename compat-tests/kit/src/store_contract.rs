@@ -93,7 +93,8 @@ async fn scan_resumes_after_a_key(store: &dyn Store) {
         batch = batch.put(number.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
     }
     wait_for_commit(store.batch(batch).await).await;
-    let (mut range, mut seen) = (KeyRange::prefix(vec![0]), Vec::new());
+    let mut range = KeyRange::prefix(vec![0]);
+    let mut seen = Vec::new();
     loop {
         let rows = store.scan(range.clone(), 7).await.expect("scan failed");
         assert!(rows.len() <= 7, "a scan must not exceed its limit");

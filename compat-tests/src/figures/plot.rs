@@ -182,7 +182,8 @@ fn draw_bar(
         (scale.x(bar.ratio.median), top + ROW_HEIGHT - 8),
     ];
     area.draw(&Rectangle::new(body, bar.colour().filled()))?;
-    let (lowest, highest) = (scale.x(bar.ratio.lowest), scale.x(bar.ratio.highest));
+    let lowest = scale.x(bar.ratio.lowest);
+    let highest = scale.x(bar.ratio.highest);
     area.draw(&PathElement::new(
         vec![(lowest, middle), (highest, middle)],
         INK.stroke_width(2),

@@ -48,11 +48,9 @@ pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<Stri
 /// Returns a row for each contender against which the case misses a target. A headline always has
 /// the row for its reference.
 fn rows(benchmark: &str, figure: &Figure, is_headline: bool) -> Vec<String> {
-    let (ours, unit, better) = (
-        median(figure.samples.ours.clone()),
-        &figure.unit,
-        figure.better,
-    );
+    let ours = median(figure.samples.ours.clone());
+    let unit = &figure.unit;
+    let better = figure.better;
     let ratio_target = |target: Option<f64>, ratio: Option<Ratio>| {
         let target = target?;
         let is_met = ratio.is_some_and(|ratio| better.meets_target(ratio.median, target));

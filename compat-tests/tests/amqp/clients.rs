@@ -46,7 +46,8 @@ async fn listen_with(
     configure(&mut config);
     let server = Server::new(config, &route_table.context()).unwrap();
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());
+    let addr = socket.local_addr().unwrap();
+    let socket = socket.into_std().unwrap();
     tasks.spawn(async move { drop(server.run(socket, CancellationToken::new()).await) });
     addr
 }
@@ -108,7 +109,8 @@ impl Client {
 async fn clients_send_ten_thousand_messages() {
     const COUNT: usize = 10_000;
     for client in CLIENTS {
-        let (route_table, mut tasks) = (MemoryRouteTable::new(), JoinSet::new());
+        let route_table = MemoryRouteTable::new();
+        let mut tasks = JoinSet::new();
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         route_table.add_ingress("ask", Outcome::Receipt);
         route_table.add_egress("out", 1);
@@ -129,7 +131,8 @@ async fn clients_send_ten_thousand_messages() {
 async fn clients_receive_as_much_as_their_credit_allows() {
     const COUNT: usize = 111;
     for client in CLIENTS {
-        let (route_table, mut tasks) = (MemoryRouteTable::new(), JoinSet::new());
+        let route_table = MemoryRouteTable::new();
+        let mut tasks = JoinSet::new();
         route_table.add_ingress("in", Outcome::Receipt);
         route_table.add_ingress("ask", Outcome::Receipt);
         let probe = route_table.add_egress("out", 256);
@@ -153,7 +156,8 @@ async fn clients_receive_as_much_as_their_credit_allows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_get_replies_and_unknown_addresses_are_refused() {
     for client in CLIENTS {
-        let (route_table, mut tasks) = (MemoryRouteTable::new(), JoinSet::new());
+        let route_table = MemoryRouteTable::new();
+        let mut tasks = JoinSet::new();
         route_table.add_ingress("in", Outcome::Receipt);
         let reply = Reply {
             payload: "4.2".into(),
@@ -183,7 +187,8 @@ async fn client_certificate_authenticates() {
         client_crl_file: None,
         client_auth: None,
     };
-    let (route_table, mut tasks) = (MemoryRouteTable::new(), JoinSet::new());
+    let route_table = MemoryRouteTable::new();
+    let mut tasks = JoinSet::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     route_table.add_ingress("ask", Outcome::Receipt);
     route_table.add_egress("out", 1);

@@ -72,14 +72,10 @@ async fn existing_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(10));
     client.queue_with("existing", arguments).await;
     let route_table = MemoryRouteTable::new();
-    let (out, arrived) = (
-        route_table.add_egress("out", 1),
-        route_table.add_ingress("in", Outcome::Receipt),
-    );
-    let (sources, sinks) = (
-        vec![source_from_toml("queue = 'existing'")],
-        vec![to_queue("existing")],
-    );
+    let out = route_table.add_egress("out", 1);
+    let arrived = route_table.add_ingress("in", Outcome::Receipt);
+    let sources = vec![source_from_toml("queue = 'existing'")];
+    let sinks = vec![to_queue("existing")];
     let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     assert_eq!(
         timeout(TIMEOUT, out.push(envelope("a", "1")))

@@ -103,7 +103,8 @@ async fn headers_of_every_type_round_trip(rabbit: &Rabbit, client: &Client) {
     let route_table = MemoryRouteTable::new();
     let ingress = route_table.add_ingress("a15", Outcome::Receipt);
     let egress = route_table.add_egress("a15-out", 8);
-    let (sources, sinks) = (vec![source("a15")], vec![sink("a15-out")]);
+    let sources = vec![source("a15")];
+    let sinks = vec![sink("a15-out")];
     let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     let mut inner = FieldTable::default();
     inner.insert("a".into(), AMQPValue::LongLongInt(-5));
@@ -216,10 +217,8 @@ async fn denied_routing_keys_do_not_block_other_messages(rabbit: &Rabbit, client
 async fn stored_outcome_needs_a_declared_queue(rabbit: &Rabbit, client: &Client) {
     client.queue("theirs").await;
     let route_table = MemoryRouteTable::new();
-    let (declared_probe, existing_probe) = (
-        route_table.add_egress("ours", 8),
-        route_table.add_egress("theirs", 8),
-    );
+    let declared_probe = route_table.add_egress("ours", 8);
+    let existing_probe = route_table.add_egress("theirs", 8);
     let to = parse_table("exchange = ''\ntopic = 'ours'\ntopology = 'declare'");
     let declared = ExchangeSink::from_config(into_queue("ours").route, &to, 256);
     let sinks = vec![declared, into_queue("theirs")];

@@ -24,7 +24,8 @@ use crate::rabbit::{Client, Rabbit};
 
 /// Returns a configuration with the brokers `v091` and `v10`, which are both `rabbit`.
 pub(crate) fn configuration(rabbit: &Rabbit, rest: &str) -> String {
-    let (url, admin) = (rabbit.url(), free_port());
+    let url = rabbit.url();
+    let admin = free_port();
     format!(
         r#"
 [gateway]
@@ -50,14 +51,17 @@ pub(crate) fn route(name: &str, from: &str, to: &str) -> String {
 }
 
 pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
-    let (mut near, mut far, mut hub_routes) = (String::new(), Vec::new(), String::new());
+    let mut near = String::new();
+    let mut far = Vec::new();
+    let mut hub_routes = String::new();
     for (name, broker, to) in [
         ("f091", "v091", "exchange"),
         ("f10", "v10", "queue"),
         ("celery", "v091", "queue"),
     ] {
         for path in ["direct", "spool", "far", "control"] {
-            let (from, out) = (format!("{name}.{path}"), format!("{name}.{path}.out"));
+            let from = format!("{name}.{path}");
+            let out = format!("{name}.{path}.out");
             client.queue(&from).await;
             client.exchange(&out, "#").await;
             let out = if name == "celery" {
@@ -120,7 +124,8 @@ async fn arbitrary_091_messages_arrive_as_through_a_shovel(rabbit: &Rabbit, clie
         .await;
     client.exchange("f091", "unused").await;
     for path in ["direct", "spool", "far", "control"] {
-        let (queue, options) = (format!("f091.{path}").into(), QueueBindOptions::default());
+        let queue = format!("f091.{path}").into();
+        let options = QueueBindOptions::default();
         let channel = &client.channel;
         let bound = channel.queue_bind(
             queue,
@@ -134,7 +139,8 @@ async fn arbitrary_091_messages_arrive_as_through_a_shovel(rabbit: &Rabbit, clie
     for (number, (key, properties, payload)) in messages.iter().enumerate() {
         // Messages with different routing keys may overtake each other.
         let payload = [&number.to_be_bytes()[..], payload].concat();
-        let (key, options) = (key.as_str().into(), BasicPublishOptions::default());
+        let key = key.as_str().into();
+        let options = BasicPublishOptions::default();
         let sent =
             client
                 .channel
@@ -236,7 +242,8 @@ fn without_hop_fields(mut message: Message10) -> Message10 {
 }
 
 async fn celery_results_return(rabbit: &Rabbit) {
-    let (script, port) = (script("celery_tasks.py"), rabbit.port.to_string());
+    let script = script("celery_tasks.py");
+    let port = rabbit.port.to_string();
     let worker = Process::builder(python()).args([&*script, &port, "worker", "celery.work"]);
     let _worker = worker.spawn().await.unwrap();
     let arguments = [

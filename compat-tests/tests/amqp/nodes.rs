@@ -68,7 +68,8 @@ impl NodeHarness {
         };
         let connector = Connector::new(config, &route_table.context()).unwrap();
         let metrics = Arc::clone(connector.metrics());
-        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
         let token = stop.clone();
         tasks.spawn(async move { connector.run(token).await.unwrap() });
         Self {
@@ -226,7 +227,8 @@ async fn missing_queue_fails_its_route(rabbit: &Rabbit, client: &Client) {
 
 async fn probe_finds_queues_by_name(rabbit: &Rabbit, client: &Client) {
     client.queue("by name").await;
-    let (mut found, mut missing) = (source("in", ""), sink("out", ""));
+    let mut found = source("in", "");
+    let mut missing = sink("out", "");
     found.from.queue = Some("by name".into());
     missing.to.queue = Some("nowhere".into());
     let config = ConnectorConfig {
@@ -307,7 +309,8 @@ async fn paused_single_active_consumer_hands_over_in_order(rabbit: &Rabbit, clie
                 vec![],
             )
         };
-        let (first, second) = (MemoryRouteTable::new(), MemoryRouteTable::new());
+        let first = MemoryRouteTable::new();
+        let second = MemoryRouteTable::new();
         let stalled = first.add_ingress("in", Outcome::Receipt);
         stalled.stall();
         let first = start(first);
@@ -338,7 +341,8 @@ async fn stream_continues_where_it_was_paused(rabbit: &Rabbit, client: &Client) 
     for name in names {
         client.queue_with(name, arguments.clone()).await;
     }
-    let (url, sources) = (rabbit.url(), vec![harness::source(names[0])]);
+    let url = rabbit.url();
+    let sources = vec![harness::source(names[0])];
     let harness = Harness::start(harness::broker(&url), route_table.clone(), sources, vec![]).await;
     let sources = vec![source(names[1], "/queues/stream-10")];
     let connector = NodeHarness::start(guest_broker_config(&url), route_table, sources, vec![]);
@@ -461,7 +465,8 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
     route_table.add_route("out", RouteSettings::default());
     let mut out = route_table.source(&"out".into()).unwrap();
     let arrived = route_table.add_ingress("in", Outcome::Receipt);
-    let (from, to) = (source("in", "/queues/b03"), sink("out", "/queues/b03"));
+    let from = source("in", "/queues/b03");
+    let to = sink("out", "/queues/b03");
     let connector = NodeHarness::start(
         guest_broker_config(&rabbit.url()),
         route_table,

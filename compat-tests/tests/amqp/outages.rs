@@ -82,7 +82,8 @@ async fn memory_alarm_pauses_only_sinks(rabbit: &Rabbit, client: &Client) {
     let ingress = route_table.add_ingress("a13-in", Outcome::Receipt);
     let egress = route_table.add_egress("a13", 8);
     ingress.stall();
-    let (sources, sinks) = (vec![source("a13-in")], vec![sink("a13")]);
+    let sources = vec![source("a13-in")];
+    let sinks = vec![sink("a13")];
     let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     rabbit
         .ctl(&["set_vm_memory_high_watermark", "0.0001"])
@@ -135,7 +136,8 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
     let mut egress = route_table.source(&"a05".into()).unwrap();
     // Half of the messages before the crash, and half after it.
     ingress.hold();
-    let (sources, sinks) = (vec![source("a03")], vec![sink("a05")]);
+    let sources = vec![source("a03")];
+    let sinks = vec![sink("a05")];
     let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     let mut acks = Vec::new();
     let mut push = |numbers: Range<usize>| {

@@ -155,7 +155,8 @@ async fn complete(
     count: usize,
     outcome: fn(usize) -> Outcome,
 ) -> Vec<usize> {
-    let (mut numbers, mut batch) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut batch = Vec::new();
     while numbers.len() < count {
         let received = sink.recv_many(&mut batch, count - numbers.len());
         timeout(TIMEOUT, received).await.unwrap();

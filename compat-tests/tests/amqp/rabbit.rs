@@ -68,7 +68,8 @@ impl Rabbit {
     }
 
     async fn start_from(programs: PathBuf, port: u16, extra_config: &str) -> Self {
-        let (epmd_port, dist_port) = (free_port(), free_port());
+        let epmd_port = free_port();
+        let dist_port = free_port();
         let folder = tempfile::tempdir().unwrap();
         // Run epmd as our own child, or the broker would start a daemon that outlives the test.
         let epmd = Process::builder("epmd")
@@ -95,7 +96,8 @@ impl Rabbit {
     /// Kills the broker, and restarts it on the same data.
     pub(crate) async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
-        let (epmd, dist) = (self.epmd_port, self.dist_port);
+        let epmd = self.epmd_port;
+        let dist = self.dist_port;
         let directories = (&*self.programs, self.folder.path());
         self.process = boot(directories, self.port, epmd, dist, &self.extra_config).await;
     }

@@ -66,7 +66,8 @@ async fn assert_arrive(client: &Client, repeated: Range<usize>, numbers: Range<u
 }
 
 async fn stream_is_resumed_after_a_stop_a_kill_and_its_recreation(rabbit: &Rabbit) {
-    let (client, folder) = (rabbit.client().await, tempfile::tempdir().unwrap());
+    let client = rabbit.client().await;
+    let folder = tempfile::tempdir().unwrap();
     let create = || client.queue_with("log", headers("x-queue-type", text("stream")));
     create().await;
     let routes = READERS.map(|reader| {
@@ -111,7 +112,8 @@ async fn stream_is_resumed_after_a_stop_a_kill_and_its_recreation(rabbit: &Rabbi
 
 async fn publish(client: &Client, exchange: &str, key: &str, region: &str) {
     let properties = BasicProperties::default().with_headers(headers("region", text(region)));
-    let (channel, options) = (&client.channel, BasicPublishOptions::default());
+    let channel = &client.channel;
+    let options = BasicPublishOptions::default();
     let sent = channel.basic_publish(
         exchange.into(),
         key.into(),
@@ -123,9 +125,11 @@ async fn publish(client: &Client, exchange: &str, key: &str, region: &str) {
 }
 
 async fn arguments_and_bindings_outlast_deletions(rabbit: &Rabbit) {
-    let (client, folder) = (rabbit.client().await, tempfile::tempdir().unwrap());
+    let client = rabbit.client().await;
+    let folder = tempfile::tempdir().unwrap();
     let create_exchange = async || {
-        let (kind, options) = (ExchangeKind::Headers, ExchangeDeclareOptions::default());
+        let kind = ExchangeKind::Headers;
+        let options = ExchangeDeclareOptions::default();
         let channel = &client.channel;
         let declared =
             channel.exchange_declare("regions".into(), kind, options, FieldTable::default());
@@ -189,7 +193,8 @@ async fn arguments_and_bindings_outlast_deletions(rabbit: &Rabbit) {
 }
 
 async fn filters_priority_and_original_exchange_are_applied(rabbit: &Rabbit) {
-    let (client, folder) = (rabbit.client().await, tempfile::tempdir().unwrap());
+    let client = rabbit.client().await;
+    let folder = tempfile::tempdir().unwrap();
     client
         .queue_with("mixed", headers("x-queue-type", text("stream")))
         .await;

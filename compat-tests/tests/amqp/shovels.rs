@@ -28,8 +28,11 @@ async fn exchange_traffic(client: &Client) -> Vec<String> {
         ("amq.topic", "sh.events.eu"),
         ("", "sh.in4"),
     ] {
-        let (options, payload) = (BasicPublishOptions::default(), key.as_bytes());
-        let (exchange, key, properties) = (exchange.into(), key.into(), properties.clone());
+        let options = BasicPublishOptions::default();
+        let payload = key.as_bytes();
+        let exchange = exchange.into();
+        let key = key.into();
+        let properties = properties.clone();
         let sent = client
             .channel
             .basic_publish(exchange, key, options, payload, properties);

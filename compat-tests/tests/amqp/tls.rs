@@ -21,7 +21,8 @@ async fn certificates_are_verified_both_ways() {
     let (server, server_key) = server.write_to(folder.path(), "server").unwrap();
     let client = ca.client("gate").unwrap();
     let (client, client_key) = client.write_to(folder.path(), "client").unwrap();
-    let (port, tls_port) = (free_port(), free_port());
+    let port = free_port();
+    let tls_port = free_port();
     let options = [
         format!("listeners.ssl.1 = 127.0.0.1:{tls_port}"),
         format!("ssl_options.cacertfile = {}", ca_file.display()),

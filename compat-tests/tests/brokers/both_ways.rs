@@ -23,11 +23,13 @@ async fn assert_delivery_in_both_directions(
 ) {
     let url = format!("mqtt://127.0.0.1:{port}");
     let route_table = MemoryRouteTable::new();
-    let (mut sources, mut sinks) = (Vec::new(), Vec::new());
+    let mut sources = Vec::new();
+    let mut sinks = Vec::new();
     let names = ["0", "1", "2"];
     let mut ends = Vec::new();
     for (qos, name) in (0..).zip(names) {
-        let (from, to) = (format!("from-{name}"), format!("to-{name}"));
+        let from = format!("from-{name}");
+        let to = format!("to-{name}");
         let read = route_table.add_ingress(&from, Outcome::Receipt);
         ends.push((read, route_table.add_egress(&to, 64)));
         sources.push(source(&from, &format!("in/{name}/#"), qos));
@@ -205,7 +207,8 @@ async fn own_messages_return_with_their_loop_markers() {
         let route_table = MemoryRouteTable::new();
         let read = route_table.add_ingress("in", Outcome::Receipt);
         let write = route_table.add_egress("out", 8);
-        let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
+        let sources = vec![source("in", "a/#", 1)];
+        let sinks = vec![sink("out", 1)];
         let client = TestClient::start(broker(&url, version), route_table, sources, sinks).await;
         let mut message = envelope("a.b", "same");
         message.via.push([7; 8]).unwrap();

@@ -99,7 +99,8 @@ pub(crate) async fn subscriber(port: u16, version: Version, filter: &str) -> Pro
 
 /// Publishes one message.
 pub(crate) async fn publish(port: u16, version: Version, topic: &str, payload: &str, qos: u8) {
-    let (port, qos) = (port.to_string(), qos.to_string());
+    let port = port.to_string();
+    let qos = qos.to_string();
     let mut process = Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", topic, "-m", payload, "-q", &qos])
         .args(["-V", version_argument(version)])
@@ -178,7 +179,8 @@ impl TestClient {
             .chain(sinks.iter().map(|sink| sink.route.id.clone()))
             .collect();
         let client = Self::spawn(broker, route_table, sources, sinks).await;
-        let (status, route_table) = (&client.metrics.status, &client.route_table);
+        let status = &client.metrics.status;
+        let route_table = &client.route_table;
         let is_connected = |id: &RouteId| route_table.state_of(id.as_str()) == CONNECTED;
         let running =
             || status.snapshot().state == BrokerState::Running && routes.iter().all(is_connected);

@@ -38,10 +38,8 @@ async fn mosquitto_queues_messages_while_the_adapter_is_disconnected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mosquitto_restarts_with_an_empty_store() {
     let mosquitto = Mosquitto::start().await;
-    let (port, url) = (
-        mosquitto.port,
-        format!("mqtt://127.0.0.1:{}", mosquitto.port),
-    );
+    let port = mosquitto.port;
+    let url = format!("mqtt://127.0.0.1:{}", mosquitto.port);
     let route_table = MemoryRouteTable::new();
     let read = route_table.add_ingress("in", Outcome::Receipt);
     let write = route_table.add_egress("out", 64);

@@ -62,7 +62,8 @@ async fn mosquitto_bridge_has_no_echo_keeps_retain_and_reports_its_state() {
     let centre = port(&gateway, "mqtt");
     let monitor = subscriber(centre, "$SYS/broker/connection/+/state").await;
     for version in ["mqttv31", "mqttv311", "mqttv50"] {
-        let (site, file) = (free_port(), folder.path().join("mosquitto.conf"));
+        let site = free_port();
+        let file = folder.path().join("mosquitto.conf");
         let config = format!(
             "allow_anonymous true\nlistener {site} 127.0.0.1\nconnection {version}\n\
              address 127.0.0.1:{centre}\ntopic {version}/# both 1\n\
@@ -81,7 +82,8 @@ async fn mosquitto_bridge_has_no_echo_keeps_retain_and_reports_its_state() {
             .wait_for_line(&format!("{version}/state 1"), TIMEOUT)
             .await;
         assert!(state.is_some(), "{:#?}", mosquitto.stderr());
-        let (here, there) = (subscriber(site, "#").await, subscriber(centre, "#").await);
+        let here = subscriber(site, "#").await;
+        let there = subscriber(centre, "#").await;
 
         assert!(publish(site, &format!("-t {version}/cmd -m toggle")).await);
         expect(&there, &format!("{version}/cmd toggle")).await;

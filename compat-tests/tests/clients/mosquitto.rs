@@ -148,7 +148,8 @@ impl ClientDriver for Mosquitto {
         };
         let mut words = line.splitn(4, ' ');
         let mut word = || words.next().unwrap();
-        let (qos, retain) = (word().parse().unwrap(), word() == "1");
+        let qos = word().parse().unwrap();
+        let retain = word() == "1";
         Message {
             qos,
             retain,

@@ -26,7 +26,8 @@ async fn client_behind_nginx_keeps_its_address() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
     let gateway = run(folder.path()).await;
-    let (front, back) = (free_port(), port(&gateway, "mqtt"));
+    let front = free_port();
+    let back = port(&gateway, "mqtt");
     let config = format!(
         "load_module /usr/lib/nginx/modules/ngx_stream_module.so;
          daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}

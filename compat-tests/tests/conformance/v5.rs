@@ -159,7 +159,8 @@ pub(crate) async fn subscription_identifiers(case: &TestCase<'_>) {
 }
 
 pub(crate) async fn request_and_response(case: &TestCase<'_>) {
-    let (mut requester, mut responder) = (case.client("asks").await, case.client("answers").await);
+    let mut requester = case.client("asks").await;
+    let mut responder = case.client("answers").await;
     requester
         .subscribe(&case.topic("answers"), QoS::ExactlyOnce)
         .await;

@@ -221,7 +221,8 @@ fn assert_every_message_is_forwarded(stack: &Stack) {
         .collect();
     std::fs::write(&numbers, lines).unwrap();
     for topic in TOPICS {
-        let (port, topic) = (stack.port("MOSQUITTO_PORT"), format!("plant/9/{topic}"));
+        let port = stack.port("MOSQUITTO_PORT");
+        let topic = format!("plant/9/{topic}");
         let publish = ["-V", "5", "-p", &port, "-q", "1", "-t", &topic, "-l"];
         let content_type = ["-D", "publish", "content-type", "text/plain"];
         let mut command = Command::new("mosquitto_pub");
@@ -280,7 +281,8 @@ fn stopping_the_container_loses_no_acknowledged_message() {
 
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/publish_through.py");
     let acked = stack.engine.folder().join("acked");
-    let (port, count) = (stack.port("GATEWAY_MQTT_PORT"), COUNT.to_string());
+    let port = stack.port("GATEWAY_MQTT_PORT");
+    let count = COUNT.to_string();
     let publish = [
         script.to_str().unwrap(),
         &port,

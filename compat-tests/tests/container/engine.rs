@@ -24,7 +24,8 @@ impl Engine {
     pub(crate) fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         // Private networks and state, or `podman system reset` would delete those of the machine.
-        let (state, networks) = (root.path().join("state"), root.path().join("networks"));
+        let state = root.path().join("state");
+        let networks = root.path().join("networks");
         let config = format!(
             "{CONTAINERS_CONF}tmp_dir = {state:?}\n[network]\nnetwork_config_dir = {networks:?}\n"
         );

@@ -206,10 +206,8 @@ fn quick_start_bridges_brokers_on_the_host() {
 fn assert_each_message_arrives_once(machine: &Machine) {
     let _mqtt = machine.start("at-mqtt", "mosquitto_sub -t '#'");
     let _nats = machine.start("at-nats", &nats("SUB plant.> 1", "cat"));
-    let (sides, outputs) = (
-        ["mqtt", "nats", "clients"],
-        ["at-mqtt", "at-nats", "reader"],
-    );
+    let sides = ["mqtt", "nats", "clients"];
+    let outputs = ["at-mqtt", "at-nats", "reader"];
     let publish = |side: &str, text: &str| match side {
         "mqtt" => format!("mosquitto_pub -t plant/1 -q 1 -m {text}"),
         "nats" => nats(

@@ -84,10 +84,8 @@ fn runs_as_any_user_and_reports_an_unwritable_volume() {
     let file = engine.folder().join("gateway.toml");
     std::fs::write(&file, FILE).unwrap();
     let mount = |from: &Path, to: &str| format!("{}:{to}", from.display());
-    let (data, config) = (
-        mount(&folder, "/var/lib/weida-gateway"),
-        mount(&file, "/etc/weida-gateway/gateway.toml:ro"),
-    );
+    let data = mount(&folder, "/var/lib/weida-gateway");
+    let config = mount(&file, "/etc/weida-gateway/gateway.toml:ro");
     let volumes = [
         "--volume",
         &data,

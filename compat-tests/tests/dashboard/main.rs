@@ -180,7 +180,8 @@ fn modules() -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dashboard_in_a_browser() {
     let folder = tempfile::tempdir().unwrap();
-    let (admin, broker) = (free_port(), free_port());
+    let admin = free_port();
+    let broker = free_port();
     let _mosquitto = mosquitto(folder.path(), broker).await;
     std::fs::write(
         folder.path().join("gateway.toml"),
@@ -245,7 +246,8 @@ async fn the_dashboard_in_a_browser() {
         .await
         .unwrap();
     let exit = browser.wait(BROWSER_TIMEOUT).await.unwrap();
-    let (stdout, stderr) = (browser.stdout().join("\n"), browser.stderr().join("\n"));
+    let stdout = browser.stdout().join("\n");
+    let stderr = browser.stderr().join("\n");
     assert_eq!(
         exit.and_then(|status| status.code()),
         Some(0),

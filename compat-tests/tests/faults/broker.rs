@@ -45,7 +45,8 @@ pub(crate) struct Mosquitto {
 impl Mosquitto {
     /// Starts a persistent Mosquitto without a queue limit, as the cookbook recommends.
     pub(crate) async fn start() -> Self {
-        let (address, dir) = (free_address(), tempfile::tempdir().unwrap());
+        let address = free_address();
+        let dir = tempfile::tempdir().unwrap();
         let config = format!(
             "listener {} {}\nallow_anonymous true\nuser root\npersistence true\n\
              max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\n",

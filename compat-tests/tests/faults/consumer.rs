@@ -109,7 +109,8 @@ async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows)
                         correlation_data: request.correlation_data,
                         ..PublishProperties::default()
                     };
-                    let (qos, payload) = (QoS::AtMostOnce, publish.payload.clone());
+                    let qos = QoS::AtMostOnce;
+                    let payload = publish.payload.clone();
                     client.try_publish_with_properties(topic, qos, false, payload, properties)?;
                 } else {
                     flows.record_arrival(&publish.payload);
@@ -163,7 +164,8 @@ async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> Tes
 }
 
 async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> TestResult {
-    let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+    let options = BasicConsumeOptions::default();
+    let arguments = FieldTable::default();
     let consumer = channel.basic_consume(name.into(), "".into(), options, arguments);
     let mut deliveries = consumer.await?;
     while let Some(delivery) = deliveries.next().await {

@@ -61,7 +61,9 @@ impl Recipe {
 
     /// Replaces the addresses, keys and logins of a configuration with those of the test.
     async fn localize(&mut self, config: &str, servers: Servers) -> String {
-        let (mut name, mut protocol, mut lines) = ("", "", Vec::new());
+        let mut name = "";
+        let mut protocol = "";
+        let mut lines = Vec::new();
         for line in config.lines() {
             let key = line.split(' ').next().unwrap();
             let value = line.split('"').nth(1).unwrap_or_default();
@@ -116,7 +118,8 @@ impl Recipe {
     /// Returns the URL of the second gateway, or else that of a plain weida peer.
     async fn remote_url(&mut self) -> String {
         if let Some(hub) = self.deployment.gateways.get(1) {
-            let (key, address) = (hub.fingerprint.clone(), self.addresses["weida"]);
+            let key = hub.fingerprint.clone();
+            let address = self.addresses["weida"];
             return self.deployment.weida_proxy("hub", &key, address).await;
         }
         let (url, address, tls) = self.deployment.weida_peer("peer").await;
@@ -159,7 +162,8 @@ impl Recipe {
                 Consumer::Mqtt(address_of("devices"), "cmd/#"),
             ),
             4 => {
-                let ((server_secret, server), (secret, key)) = (curve_keypair(), curve_keypair());
+                let (server_secret, server) = curve_keypair();
+                let (secret, key) = curve_keypair();
                 gateway.write_file("curve.key", &z85::encode(server_secret.as_bytes()).unwrap());
                 gateway.write_file("curve.allowed", &z85::encode(&key.0).unwrap());
                 let (address, tls) = peer.unwrap();
@@ -265,7 +269,8 @@ impl Recipe {
 
 /// Creates the password file of a gateway, with [`LOGIN`].
 async fn add_user(gateway: &Gateway) {
-    let (file, (user, password)) = (gateway.dir.join("passwd"), LOGIN);
+    let file = gateway.dir.join("passwd");
+    let (user, password) = LOGIN;
     let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
     let program = bin("weida-gateway").unwrap();
     let (code, _, stderr) = run_command(program, &arguments, password.as_bytes()).await;
@@ -291,7 +296,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
 
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let (seed, only) = (driver::seed(), std::env::var("WEIDA_RECIPE").ok());
+    let seed = driver::seed();
+    let only = std::env::var("WEIDA_RECIPE").ok();
     let mut runs = Vec::new();
     for section in page
         .split("\n## ")

@@ -131,7 +131,8 @@ impl Deployment {
 
     /// Returns the URL of a plain weida peer, and the address and key that the peer has to use.
     pub(crate) async fn weida_peer(&mut self, name: &str) -> (String, SocketAddr, ServerTls) {
-        let (identity, address) = (Identity::generate().unwrap(), free_address());
+        let identity = Identity::generate().unwrap();
+        let address = free_address();
         let key = identity.fingerprint().unwrap().to_string();
         let url = self.weida_proxy(name, &key, address).await;
         (url, address, ServerTls::new(identity))
@@ -139,7 +140,8 @@ impl Deployment {
 
     /// Runs `producer` for `flow`, and restarts it after errors.
     pub(crate) fn spawn_producer(&mut self, flow: MessageSeries, producer: Producer) {
-        let (flow, flows) = (Arc::new(flow), self.flows.clone());
+        let flow = Arc::new(flow);
+        let flows = self.flows.clone();
         flows.insert(Arc::clone(&flow));
         let mut restarts = self.restarts.subscribe();
         self.clients.spawn(async move {
@@ -175,7 +177,8 @@ impl Deployment {
         let mut present = presence
             .or_insert_with(|| watch::Sender::new(true))
             .subscribe();
-        let (flows, mut restarts) = (self.flows.for_destination(name), self.restarts.subscribe());
+        let flows = self.flows.for_destination(name);
+        let mut restarts = self.restarts.subscribe();
         self.clients.spawn(async move {
             while present.wait_for(|present| *present).await.is_ok() {
                 restarts.mark_unchanged();

@@ -128,10 +128,12 @@ impl Driver {
 
     /// Returns a summary of a run, or a report of its failure. A failure keeps the logs.
     pub(crate) async fn conclude(&mut self, result: TestResult) -> TestResult<String> {
-        let (flows, seed) = (self.deployment.flows.all(), self.seed);
+        let flows = self.deployment.flows.all();
+        let seed = self.seed;
         let Err(error) = result else {
             let messages: u64 = flows.iter().map(|flow| flow.record().acknowledged).sum();
-            let (faults, flows) = (self.history.len(), flows.len());
+            let faults = self.history.len();
+            let flows = flows.len();
             return Ok(format!(
                 "seed {seed}: {faults} faults, {messages} messages in {flows} flows"
             ));
@@ -288,7 +290,8 @@ impl Driver {
                 self.restart(index, signal, short_delay).await?;
             }
             Fault::KillInOutage => {
-                let (silent, absent) = (links.join(" "), consumers.join(" "));
+                let silent = links.join(" ");
+                let absent = consumers.join(" ");
                 self.log_fault(
                     fault,
                     &format!("{name}; silent: {silent}; absent: {absent}"),

@@ -41,11 +41,14 @@ pub(crate) async fn post(listener: SocketAddr, path: &str, flow: &MessageSeries)
 }
 
 pub(crate) async fn serve(address: SocketAddr, flows: &Flows) -> TestResult {
-    let (listener, mut connections) = (TcpListener::bind(address).await?, JoinSet::new());
+    let listener = TcpListener::bind(address).await?;
+    let mut connections = JoinSet::new();
     loop {
-        let (stream, flows) = (TokioIo::new(listener.accept().await?.0), flows.clone());
+        let stream = TokioIo::new(listener.accept().await?.0);
+        let flows = flows.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let (flows, (head, body)) = (flows.clone(), request.into_parts());
+            let flows = flows.clone();
+            let (head, body) = request.into_parts();
             async move {
                 let payload = body.collect().await?.to_bytes();
                 if head.method == Method::POST {

@@ -445,9 +445,11 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         slow_brokers.insert("artemis".to_owned(), Broker::Artemis(Box::new(artemis)));
         slow_brokers.insert("qpid".to_owned(), Broker::Qpid(Box::new(qpid)));
     }
-    let (mut further_brokers, mut kafka_client) = (String::new(), None);
+    let mut further_brokers = String::new();
+    let mut kafka_client = None;
     if let Some(mut kafka) = kafka {
-        let (node, relay) = (kafka.nodes.remove(0), kafka.relays.remove(0));
+        let node = kafka.nodes.remove(0);
+        let relay = kafka.relays.remove(0);
         further_brokers = format!("{{ name = 'kafka', url = 'kafka://{}' }},\n", relay.addr());
         slow_brokers.insert("kafka".to_owned(), Broker::Kafka(Box::new(node)));
         (deployment.links).insert("kafka".to_owned(), Link::Tcp(relay));
@@ -467,7 +469,8 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         slow_brokers.append(&mut deployment.brokers);
     }
     let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
-    let (post, webhook) = (free_address(), free_address());
+    let post = free_address();
+    let webhook = free_address();
     let gateway = Gateway::new(deployment.dir.path(), "gateway");
     let hub = Gateway::new(deployment.dir.path(), "hub");
     let hub_url = deployment

@@ -232,7 +232,9 @@ async fn queue(channel: Channel, name: &str, flow: &MessageSeries) -> TestResult
         for payload in next_burst(flow).await {
             let options = BasicPublishOptions::default();
             let persistent = BasicProperties::default().with_delivery_mode(2);
-            let (exchange, key, payload) = ("".into(), name.into(), payload.as_bytes());
+            let exchange = "".into();
+            let key = name.into();
+            let payload = payload.as_bytes();
             let published = channel.basic_publish(exchange, key, options, payload, persistent);
             confirms.push(published.await?);
         }

@@ -86,7 +86,9 @@ fn describe_load(driver: &Driver, churn: &Churn) -> String {
         // Later messages were still on their way when the test ended.
         let end = numbers.last().map_or(record.first_checked, |last| last + 1);
         let missing = end - record.first_checked - numbers.len() as u64;
-        let (name, sent, duplicates) = (&flow.name, record.acknowledged, copies - numbers.len());
+        let name = &flow.name;
+        let sent = record.acknowledged;
+        let duplicates = copies - numbers.len();
         let row = format!("| {name} | {guarantee} | {sent} | {missing} | {duplicates} |");
         writeln!(text, "{row}").unwrap();
     }
@@ -105,11 +107,14 @@ async fn nothing_is_lost_and_nothing_grows() {
     let mut driver = Driver::new(pairs.deployment, Some(pairs.routes), driver::seed());
     // Reloads reconnect brokers. Long outages would leave less time for them.
     (driver.lost_connections, driver.has_long_outages) = (true, false);
-    let (mut samples, mut churn) = (Vec::new(), Churn::new(pairs.listeners));
+    let mut samples = Vec::new();
+    let mut churn = Churn::new(pairs.listeners);
     let run = async {
         driver.start().await?;
         let gateway = &driver.deployment.gateways[0];
-        let (pid, data, start) = (gateway.pid(), gateway.dir.join("data"), Instant::now());
+        let pid = gateway.pid();
+        let data = gateway.dir.join("data");
+        let start = Instant::now();
         let sample = async {
             loop {
                 match Sample::read(start.elapsed(), pid, &data) {

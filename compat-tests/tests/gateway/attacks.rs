@@ -123,7 +123,8 @@ async fn serve_logins(server: &TcpListener, allows: &AtomicBool) {
 async fn disconnected_client_is_checked_at_the_server_again() {
     let attack = async |listener| {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, allows) = (server.local_addr().unwrap(), AtomicBool::new(true));
+        let address = server.local_addr().unwrap();
+        let allows = AtomicBool::new(true);
         let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
         let callout = format!("http = {{ url = 'http://{address}', timeout = '30s' }}");
         fixture.edits = vec![
@@ -266,7 +267,8 @@ async fn ban_outlives_a_restore_of_the_store() {
         let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
         let folder = tempfile::tempdir().unwrap();
         let backup = folder.path().join("backup");
-        let (backup, ann) = (backup.to_str().unwrap(), fixture.principal(&fixture.ann));
+        let backup = backup.to_str().unwrap();
+        let ann = fixture.principal(&fixture.ann);
         fixture.command(&["store", "backup", backup]).await;
         fixture.command(&["bans", "add", &ann]).await;
         fixture.restart_after(&["store", "restore", backup]).await;
@@ -364,7 +366,8 @@ async fn flood_each(flood: impl AsyncFn(Listener)) {
 
 /// Asserts that the flood has neither kept a new client out nor used up the memory.
 async fn assert_withstands(fixture: &mut Fixture, flood: &str) {
-    let (listener, credential) = (fixture.listener, fixture.ann.credential());
+    let listener = fixture.listener;
+    let credential = fixture.ann.credential();
     let start = Instant::now();
     let login = eventually_some(|| fixture.try_connect(&credential), TIMEOUT).await;
     let elapsed = start.elapsed();

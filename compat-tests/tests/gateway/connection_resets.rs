@@ -12,7 +12,8 @@ async fn failed_connects_leak_no_memory() {
         .await
         .unwrap();
     relay.faults(|faults| faults.refusing = true);
-    let (address, admin) = (relay.addr(), free_port());
+    let address = relay.addr();
+    let admin = free_port();
     let mut text =
         format!("[gateway]\ndata_dir = \"data\"\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
     for number in 0..32 {
@@ -34,6 +35,7 @@ reconnect = {{ min = "10ms", max = "10ms" }}"#
         );
         gateway.process.resident_bytes().unwrap() >> 20
     };
-    let (warm, after) = (resident_after(1000).await, resident_after(11_000).await);
+    let warm = resident_after(1000).await;
+    let after = resident_after(11_000).await;
     assert!(after < warm + 32, "{warm} MiB, then {after}");
 }

@@ -80,7 +80,8 @@ impl Client {
     /// Applies messages to a map of retained values until it equals `expected`. Returns the number
     /// of messages.
     pub(crate) async fn converge(&mut self, expected: &[(&str, &str)]) -> usize {
-        let (mut values, mut count) = (BTreeMap::new(), 0);
+        let mut values = BTreeMap::new();
+        let mut count = 0;
         let to_owned =
             |(topic, value): &(&str, &str)| ((*topic).to_owned(), value.as_bytes().to_vec());
         let expected: BTreeMap<_, _> = expected.iter().map(to_owned).collect();

@@ -114,7 +114,9 @@ async fn broker_behind_another_gateway_gets_the_retained_messages_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn route_that_is_added_later_forwards_only_what_clients_have_retained() {
-    let (folder, first, second) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    let folder = tempfile::tempdir().unwrap();
+    let first = free_port();
+    let second = free_port();
     let _brokers = [empty_broker(first).await, empty_broker(second).await];
     let mut tables = broker_table(first, "5") + &route("in", "broker = 'b', topic = '#'", LISTENER);
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
@@ -147,7 +149,8 @@ async fn gateway_that_subscribes_late_gets_the_retained_messages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_of_two_gateways_restore_each_other_in_turn() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (mut urls, mut listeners) = (Vec::new(), Vec::new());
+    let mut urls = Vec::new();
+    let mut listeners = Vec::new();
     for folder in &folders {
         let listener = WEIDA.replace(":0'", &format!(":{}'", free_port()));
         let gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&listener)).await;
@@ -172,7 +175,9 @@ async fn listeners_of_two_gateways_restore_each_other_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_of_the_gateway_forwards_only_the_values_that_have_changed() {
-    let (folder, source, mirror) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    let folder = tempfile::tempdir().unwrap();
+    let source = free_port();
+    let mirror = free_port();
     let _brokers = [empty_broker(source).await, empty_broker(mirror).await];
     let tables = broker_table(source, "5")
         + &broker_table(mirror, "5").replace("'b'", "'mirror'")
@@ -193,7 +198,8 @@ async fn restart_of_the_gateway_forwards_only_the_values_that_have_changed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_way_bridge_forwards_a_value_that_changed_while_it_was_stopped() {
-    let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+    let folder = tempfile::tempdir().unwrap();
+    let port = free_port();
     let _broker = empty_broker(port).await;
     let tables = broker_table(port, "5")
         + &route("out", ALL_OF_LISTENER, "broker = 'b'")

@@ -59,7 +59,8 @@ async fn assert_route_delivers_every_payload(
 ) {
     let (send, outgoing) = mpsc::channel(MESSAGES);
     let (incoming, mut received) = mpsc::channel(MESSAGES);
-    let (from, to) = (source(outgoing).await, destination(incoming).await);
+    let from = source(outgoing).await;
+    let to = destination(incoming).await;
     let delivery = match from.acknowledges && to.acknowledges {
         true => "at-least-once",
         false => "at-most-once",

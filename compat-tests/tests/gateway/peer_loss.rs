@@ -40,7 +40,8 @@ async fn killed_peer_is_detected_and_reconnected() {
     let folder = tempfile::tempdir().unwrap();
     let mut sink = serve(folder.path(), "--sink", "weida://127.0.0.1:0/sink").await;
     let mut source = serve(folder.path(), "--pub", "weida://127.0.0.1:0/md").await;
-    let (to, from) = (address(&sink), address(&source));
+    let to = address(&sink);
+    let from = address(&source);
     let admin = free_port();
     let gateway = Gateway::run(&format!(
         r##"

@@ -38,13 +38,15 @@ struct PublishedBroker {
 impl PublishedBroker {
     async fn start() -> Self {
         let runtime = published::Runtime::new(published::RuntimeConfig::default()).unwrap();
-        let (listener, identity) = (runtime.listener(), published::Identity::generate().unwrap());
+        let listener = runtime.listener();
+        let identity = published::Identity::generate().unwrap();
         let key = identity.fingerprint().unwrap();
         let binding = listener.bind_quic("127.0.0.1:0".parse().unwrap(), identity);
         let binding = binding.await.unwrap();
         let url = format!("weida://{key}@{}/jobs", binding.local_addr());
         let broker = Broker::new(&listener, BrokerConfig::with_queues(["/jobs"])).unwrap();
-        let (mut serving, served) = (JoinSet::new(), broker.clone());
+        let mut serving = JoinSet::new();
+        let served = broker.clone();
         serving.spawn(async move {
             let _server = (runtime, listener, binding);
             served.serve().await;
@@ -145,7 +147,8 @@ async fn our_clients_use_the_published_broker() {
     broker.wait_for(2, 0).await;
 
     let both = consumer(&runtime, &broker.url, 2).await;
-    let (requeued, other) = (next(&both).await, next(&both).await);
+    let requeued = next(&both).await;
+    let other = next(&both).await;
     let payload = requeued.payload().to_vec();
     requeued.requeue();
     let again = next(&both).await;

@@ -21,7 +21,8 @@ const PREFIX: &str = "a.b.";
 /// Returns the routes that connect socket `name` in both directions to the gateway at `url`. That
 /// gateway itself passes an empty `url`.
 fn two_way(name: &str, url: &str) -> String {
-    let (forward, back) = (format!("{url}/{name}"), format!("{url}/{name}-back"));
+    let forward = format!("{url}/{name}");
+    let back = format!("{url}/{name}-back");
     let (sent, received) = if url.is_empty() {
         (back, forward)
     } else {

@@ -139,7 +139,8 @@ async fn connections_above_the_per_key_limit_are_closed(implementation: Implemen
         ..Tuning::default()
     };
     let server = serve(implementation, &tuning).await;
-    let (greedy, modest) = (Key::generate(), Key::generate());
+    let greedy = Key::generate();
+    let modest = Key::generate();
     let mut connections = Vec::new();
     for _ in 0..3 {
         let raw = options_with_key(&greedy).dial(server.addr).await.unwrap();

@@ -164,7 +164,8 @@ async fn handshake_flood_leaks_no_memory() {
     };
     config.limits.idle_timeout = Duration::from_secs(1);
     let server = Server::with(config).await;
-    let (binding, publisher) = (&server.binding, &server.publisher);
+    let binding = &server.binding;
+    let publisher = &server.publisher;
     let mut leak_check = LeakCheck::new(FLOOD, CONNECTION_BYTES);
     for round in 1..=WARMUP_ROUNDS + MEASURED_ROUNDS {
         // Use a new relay for each round, because it records packets.
@@ -194,7 +195,8 @@ async fn subscription_flood_leaks_no_memory() {
         return;
     }
     let server = Server::with(RuntimeConfig::default()).await;
-    let (binding, publisher) = (&server.binding, &server.publisher);
+    let binding = &server.binding;
+    let publisher = &server.publisher;
     let other_peer = server.connect_other_peer().await;
     let from = socket();
     let mut leak_check = LeakCheck::new(CONNECTIONS * FILTERS, 256);

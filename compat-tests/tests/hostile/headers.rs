@@ -142,7 +142,8 @@ async fn invalid_filter_is_a_violation(case: Case) {
 }
 
 async fn oversized_filter_is_a_violation(case: Case) {
-    let (longest, over) = ("a".repeat(256), "a".repeat(257));
+    let longest = "a".repeat(256);
+    let over = "a".repeat(257);
     for kind in [3, 4] {
         let good = subscription(kind, "/md", &longest);
         assert_only_bad_closes(case, &good, &subscription(kind, "/md", &over)).await;

@@ -100,7 +100,8 @@ async fn header_fields_do_not_set_the_peer() {
     let mtls_binding = listener.bind_quic(loopback(), tls).await.unwrap();
     let identity = Identity::generate().unwrap();
     let anonymous = listener.bind_quic(loopback(), identity).await.unwrap();
-    let (client_key, other) = (Key::generate(), Key::generate().fingerprint());
+    let client_key = Key::generate();
+    let other = Key::generate().fingerprint();
 
     let dial = DialOptions {
         key: Some(client_key.clone()),

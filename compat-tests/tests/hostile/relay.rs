@@ -35,11 +35,9 @@ impl Relay {
         let addr = client_side.local_addr().unwrap();
         let shared = Arc::<Shared>::default();
         let mut tasks = JoinSet::new();
-        let (from, to, state) = (
-            Arc::clone(&client_side),
-            Arc::clone(&server_side),
-            Arc::clone(&shared),
-        );
+        let from = Arc::clone(&client_side);
+        let to = Arc::clone(&server_side);
+        let state = Arc::clone(&shared);
         tasks.spawn(async move {
             let mut packet = [0; 10_000];
             while let Ok((len, client)) = from.recv_from(&mut packet).await {

@@ -50,7 +50,8 @@ fn vectors() -> Vec<Vector> {
             let [id, decoder, bad, good] = columns[..] else {
                 panic!("{line}");
             };
-            let (bad, good) = (hex(bad), hex(good));
+            let bad = hex(bad);
+            let good = hex(good);
             Vector {
                 id,
                 decoder,

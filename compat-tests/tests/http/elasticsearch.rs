@@ -27,7 +27,8 @@ impl Index {
             .body()
             .lines()
             .map(|line| serde_json::from_str(line).unwrap());
-        let (lines, mut items): (Vec<Value>, _) = (lines.collect(), Vec::new());
+        let lines: Vec<Value> = lines.collect();
+        let mut items = Vec::new();
         let mut loses_response = false;
         for pair in lines.chunks(2) {
             let (action, target) = pair[0].as_object().unwrap().iter().next().unwrap();
@@ -83,7 +84,8 @@ impl Index {
 /// Publishes a message for each way to fail, and one that does not fit the mapping. Every other
 /// message must be stored once.
 async fn index_through_failures(changes: &[(&str, &str)], failures: &[&str]) -> Arc<Mutex<Index>> {
-    let (folder, index) = (Folder::new(), Arc::<Mutex<Index>>::default());
+    let folder = Folder::new();
+    let index = Arc::<Mutex<Index>>::default();
     let shared = Arc::clone(&index);
     let (address, _server) = serve(None, move |request| {
         let has_type = ["application/x-ndjson", "application/json"]

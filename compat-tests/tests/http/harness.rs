@@ -150,7 +150,8 @@ impl Mosquitto {
     ) {
         let messages = Vec::from_iter(messages);
         let options = MqttOptions::new("device", "127.0.0.1", self.address.port());
-        let (mut left, (client, mut events)) = (messages.len(), AsyncClient::new(options, 20_000));
+        let mut left = messages.len();
+        let (client, mut events) = AsyncClient::new(options, 20_000);
         for (topic, payload) in messages {
             (client.try_publish(topic, QoS::AtLeastOnce, false, payload)).unwrap();
         }
@@ -163,7 +164,8 @@ impl Mosquitto {
 
 /// Sends a request without a body, and returns the body of the response.
 pub(crate) async fn request(server: SocketAddr, method: &str, target: &str) -> String {
-    let (mut stream, mut response) = (TcpStream::connect(server).await.unwrap(), String::new());
+    let mut stream = TcpStream::connect(server).await.unwrap();
+    let mut response = String::new();
     let head = format!("{method} {target} HTTP/1.0\r\nHost: {server}\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let read = timeout(TIMEOUT, stream.read_to_string(&mut response));
@@ -199,11 +201,14 @@ pub(crate) async fn serve(
         }
     });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, mut task) = (listener.local_addr().unwrap(), JoinSet::new());
+    let address = listener.local_addr().unwrap();
+    let mut task = JoinSet::new();
     task.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let (tls, service, http) = (tls.clone(), service.clone(), http1::Builder::new());
+            let tls = tls.clone();
+            let service = service.clone();
+            let http = http1::Builder::new();
             connections.spawn(async move {
                 let Some(tls) = tls else {
                     return http

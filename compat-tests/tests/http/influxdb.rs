@@ -40,7 +40,8 @@ async fn query(address: SocketAddr, text: &str) -> Value {
 impl Plant {
     /// `edit` changes the recipe's configuration.
     async fn start(edit: impl FnOnce(&str) -> &str) -> Self {
-        let (folder, address) = (Folder::new(), free_address());
+        let folder = Folder::new();
+        let address = free_address();
         let (influxdb, mosquitto) =
             tokio::join!(start_influxdb(&folder, address), folder.mosquitto(""));
         let user = format!("CREATE USER gateway WITH PASSWORD '{PASSWORD}' WITH ALL PRIVILEGES");
@@ -90,7 +91,8 @@ fn now() -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_point_is_stored_once_with_its_arrival_time_across_an_outage() {
-    let (mut plant, started) = (Plant::start(|config| config).await, now());
+    let mut plant = Plant::start(|config| config).await;
+    let started = now();
     let reading = |n: u64| (format!("plant/{}", n % 3), format!(r#"{{"n": {n}}}"#));
     plant.mosquitto.publish((0..1000).map(reading)).await;
     plant.points(1000).await;
@@ -113,7 +115,8 @@ async fn every_point_is_stored_once_with_its_arrival_time_across_an_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn names_and_text_are_escaped_and_only_a_conflicting_point_is_dead_lettered() {
     let plant = Plant::start(|config| config).await;
-    let (device, text) = ("press 7,a=b", "say \"hi\", x=1 C:\\");
+    let device = "press 7,a=b";
+    let text = "say \"hi\", x=1 C:\\";
     let awkward = json!({ "n": 1, "a b,c=d": text, "on": true, "t": -0.5, "u": null });
     let topic = format!("plant/{device}");
     plant

@@ -22,7 +22,8 @@ async fn assert_logs(process: &Process, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_https_and_oauth_pass_the_proxy_once_it_accepts_the_login() {
-    let (folder, authority) = (Folder::new(), TestCa::new().unwrap());
+    let folder = Folder::new();
+    let authority = TestCa::new().unwrap();
     let certificate = authority.server(&["outside.example"]).unwrap();
     certificate.write_to(folder.0.path(), "server").unwrap();
     folder.write("ca.pem", authority.pem());
@@ -66,10 +67,8 @@ async fn mqtt_https_and_oauth_pass_the_proxy_once_it_accepts_the_login() {
         .await;
     let mut outputs = String::new();
     for route in ["readings", "alarms"] {
-        let (path, reason) = (
-            format!("/api/v1/routes/{route}"),
-            "the proxy requires a valid login",
-        );
+        let path = format!("/api/v1/routes/{route}");
+        let reason = "the proxy requires a valid login";
         outputs += &gateway.wait_for(&path, reason).await;
     }
     assert!(alarms.lock().unwrap().is_empty());
@@ -92,7 +91,8 @@ async fn mqtt_https_and_oauth_pass_the_proxy_once_it_accepts_the_login() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bridge_posts_to_a_url_through_the_proxy_unless_no_proxy_names_it() {
-    let (folder, address) = (Folder::new(), free_address());
+    let folder = Folder::new();
+    let address = free_address();
     let (_proxy, mosquitto) =
         tokio::join!(tinyproxy(&folder, address, PASSWORD), folder.mosquitto(""));
     let requests = Arc::<Mutex<Vec<_>>>::default();

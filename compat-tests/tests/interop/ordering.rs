@@ -214,7 +214,9 @@ async fn dropped_copies_appear_as_gaps() {
     }
     eventually(|| publisher.dropped() > 0).await;
     let dropped = publisher.dropped();
-    let (mut received, mut missed, mut last) = (0, 0, None);
+    let mut received = 0;
+    let mut missed = 0;
+    let mut last = None;
     while last != Some(MESSAGES) {
         if received + dropped == MESSAGES {
             // The queue is empty, so this message is not dropped and reveals the last gap.

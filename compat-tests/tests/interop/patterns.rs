@@ -158,7 +158,8 @@ async fn pair_is_bidirectional(transport: Transport) {
 async fn pair_rejects_a_second_peer(transport: Transport) {
     let remote = ServerHost::start(transport).await;
     let bound = remote.listener.pair("/pair").unwrap();
-    let (first_runtime, second_runtime) = (client_runtime(), client_runtime());
+    let first_runtime = client_runtime();
+    let second_runtime = client_runtime();
     let first = first_runtime.pair(client::Trust::by_address());
     let second = second_runtime.pair(client::Trust::by_address());
     for pair in [&first, &second] {
@@ -252,7 +253,8 @@ async fn survey_collects_replies_and_errors(transport: Transport) {
         respond(&all[2].1, Some(&large)).await;
     };
     let collected = async {
-        let (mut replies, mut errors) = (BTreeSet::new(), Vec::new());
+        let mut replies = BTreeSet::new();
+        let mut errors = Vec::new();
         while let Some(reply_body) = with_timeout(run.next(1 << 20)).await {
             match reply_body {
                 Ok(reply_body) => drop(replies.insert(reply_body)),
@@ -311,10 +313,8 @@ async fn survey_discards_late_replies(transport: Transport) {
 }
 
 async fn bus_reaches_every_other_member(transport: Transport) {
-    let (remote, local) = (
-        ServerHost::start(transport).await,
-        ClientHost::start(transport).await,
-    );
+    let remote = ServerHost::start(transport).await;
+    let local = ClientHost::start(transport).await;
     let third = ClientHost::start(transport).await;
     let remote_member = remote
         .listener

@@ -93,7 +93,9 @@ async fn read_segment(dish: &client::Dish) -> (String, u64, u8, Vec<u8>) {
         panic!("not a stream: {received:?}");
     };
     let meta = transfer.meta();
-    let (topic, segment, layer) = (meta.topic.clone(), meta.segment, meta.layer);
+    let topic = meta.topic.clone();
+    let segment = meta.segment;
+    let layer = meta.layer;
     let payload = with_timeout(transfer.collect(8 << 20)).await.unwrap();
     (topic.unwrap(), segment.unwrap(), layer.unwrap(), payload)
 }

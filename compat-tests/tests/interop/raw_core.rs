@@ -217,10 +217,8 @@ async fn request_and_reply_are_reported(transport: Transport) {
     with_timeout(requester.connect(&remote.url("/ask")))
         .await
         .unwrap();
-    let (client_level, server_level) = (
-        client::CursorLevel::from_wire(2).unwrap(),
-        server::CursorLevel::from_wire(2).unwrap(),
-    );
+    let client_level = client::CursorLevel::from_wire(2).unwrap();
+    let server_level = server::CursorLevel::from_wire(2).unwrap();
     let replying = async {
         let mut request = with_timeout(replier.accept()).await.unwrap();
         let mut reporter = request.body().reporter().unwrap();

@@ -105,7 +105,8 @@ async fn requests_of_any_size_are_echoed() {
         assert!(echoed == body, "{len} bytes came back changed");
     }
     let requests = tokio::task::JoinSet::from_iter((0..100u32).map(|n| {
-        let (runtime, url) = (client.clone(), server.url("/echo"));
+        let runtime = client.clone();
+        let url = server.url("/echo");
         async move {
             let requester = runtime.requester(trust());
             requester.connect(&url).await.unwrap();

@@ -71,7 +71,8 @@ async fn mosquitto_client(program: &str, broker: SocketAddr, arguments: &str) ->
 #[tokio::test]
 async fn recipes_and_topics_work_at_a_stock_artemis() {
     let (mut artemis, mut jms) = tokio::join!(Artemis::start(), Jms::start());
-    let (folder, site) = (tempfile::tempdir().unwrap(), free_address());
+    let folder = tempfile::tempdir().unwrap();
+    let site = free_address();
     let folder = folder.path();
     let config = format!(
         "listener {} {}\nallow_anonymous true\n",

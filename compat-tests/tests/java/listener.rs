@@ -7,7 +7,8 @@ use crate::peers::Jms;
 
 #[tokio::test]
 async fn jms_application_gets_what_it_asks_for_or_an_error() {
-    let (address, http) = (free_address(), free_address());
+    let address = free_address();
+    let http = free_address();
     let config = base_config(&format!(
         "[[listener]]
          name = 'apps'

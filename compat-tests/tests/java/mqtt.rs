@@ -75,7 +75,8 @@ async fn each_route_gets_one_copy(
 
 /// Artemis deletes the queue of a subscription at UNSUBSCRIBE.
 async fn edited_filter_keeps_its_backlog(artemis: &Artemis, jms: &mut Jms) {
-    let (folder, keys) = (tempfile::tempdir().unwrap(), "mqtt.receive_maximum = 4");
+    let folder = tempfile::tempdir().unwrap();
+    let keys = "mqtt.receive_maximum = 4";
     let mut gateway = start(folder.path(), artemis, keys, &[("line", "'yard/7'")]).await;
     gateway.process.stop(TIMEOUT).await.unwrap();
     let mut missing = Vec::from_iter((0..100).map(|number| number.to_string()));

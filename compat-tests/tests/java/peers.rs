@@ -123,7 +123,8 @@ impl BrokerJ {
     /// Starts the broker. `queues` is an array with the attributes of each queue, such as
     /// `[{ "name": "orders" }]`.
     pub(crate) async fn start(queues: serde_json::Value) -> Self {
-        let (address, folder) = (free_address(), tempfile::tempdir().unwrap());
+        let address = free_address();
+        let folder = tempfile::tempdir().unwrap();
         let exchanges = ["direct", "topic", "fanout"]
             .map(|kind| json!({ "name": format!("amq.{kind}"), "type": kind }));
         let host =
@@ -191,7 +192,8 @@ impl Jms {
     /// Runs a command, and returns its result or the text of its exception.
     pub(crate) async fn try_run(&mut self, words: &[&str]) -> Result<String, String> {
         self.commands += 1;
-        let (line, prefix) = (words.join("\t") + "\n", format!("#{} ", self.commands));
+        let line = words.join("\t") + "\n";
+        let prefix = format!("#{} ", self.commands);
         self.process.write_stdin(line.as_bytes()).unwrap();
         let answer = self.process.wait_for_line(&prefix, BOOT_TIMEOUT).await;
         let answer = answer.unwrap_or_else(|| panic!("{words:?} timed out"));

@@ -72,10 +72,14 @@ impl Kafka {
     /// Starts a cluster with further listeners and broker properties.
     pub(crate) async fn start_with(nodes: usize, further: &[Listener], properties: &str) -> Self {
         let addresses = || Vec::from_iter((0..nodes).map(|_| free_address()));
-        let (direct, relayed, controllers) = (addresses(), addresses(), addresses());
+        let direct = addresses();
+        let relayed = addresses();
+        let controllers = addresses();
         let voter = |(id, address)| format!("{id}@{address}");
         let voters = Vec::from_iter(controllers.iter().enumerate().map(voter)).join(",");
-        let (quorum, mut relays, mut starts) = (nodes / 2 + 1, Vec::new(), Vec::new());
+        let quorum = nodes / 2 + 1;
+        let mut relays = Vec::new();
+        let mut starts = Vec::new();
         for id in 0..nodes {
             relays.push(TcpRelay::start(relayed[id], 0).await.unwrap());
             let mut bound = format!("DIRECT://{},RELAYED://{}", direct[id], relayed[id]);
@@ -177,14 +181,16 @@ impl Client {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let input = child.stdin.take().unwrap();
+        let output = child.stdout.take().unwrap();
         Self(Arc::new(Mutex::new((input, BufReader::new(output), child))))
     }
 
     /// Calls a function of the script, given as its name and arguments. Not cancel safe.
     pub(crate) async fn try_call(&self, call: &Value) -> Result<Value, String> {
         let (input, output, _) = &mut *self.0.lock().await;
-        let (request, mut line) = (format!("{call}\n"), String::new());
+        let request = format!("{call}\n");
+        let mut line = String::new();
         input.write_all(request.as_bytes()).await.unwrap();
         output.read_line(&mut line).await.unwrap();
         let mut reply: Value = serde_json::from_str(&line).expect("the script replies");

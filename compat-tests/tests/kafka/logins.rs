@@ -59,8 +59,10 @@ async fn serve_tokens(listener: TcpListener, issued: Arc<AtomicU32>) {
 /// Starts a broker with a listener for each kind of login. `folder` gets the client's files.
 async fn start(folder: &Path) -> (Kafka, [SocketAddr; 6]) {
     let ca = TestCa::new().unwrap();
-    let (server, client) = (ca.server(&["127.0.0.1"]), ca.client("gateway"));
-    let (server, client) = (server.unwrap(), client.unwrap());
+    let server = ca.server(&["127.0.0.1"]);
+    let client = ca.client("gateway");
+    let server = server.unwrap();
+    let client = client.unwrap();
     for (name, text) in [
         ("ca.pem", ca.pem()),
         ("other-ca.pem", TestCa::new().unwrap().pem()),
@@ -90,7 +92,8 @@ async fn start(folder: &Path) -> (Kafka, [SocketAddr; 6]) {
         }
     });
     listeners[5].advertised = free_address();
-    let (folder, modules) = (folder.display(), "org.apache.kafka.common.security");
+    let folder = folder.display();
+    let modules = "org.apache.kafka.common.security";
     let plain = format!("{modules}.plain.PlainLoginModule required user_plain=\"{PASSWORD}\";");
     let scram = format!("{modules}.scram.ScramLoginModule required;");
     let properties = format!(
@@ -123,10 +126,8 @@ async fn logins_work_and_failures_name_their_cause() {
     let folder = tempfile::tempdir().unwrap();
     let (kafka, [scram, clear, secure, mutual, token, hidden]) = start(folder.path()).await;
     let client = &kafka.client;
-    let (issuer, issued) = (
-        TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        Arc::default(),
-    );
+    let issuer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let issued = Arc::default();
     let oauth = format!(
         "oauth = {{ token_url = 'http://{}/token', client_id = 'gateway', \
          client_secret_file = 'password' }}",
@@ -146,7 +147,8 @@ async fn logins_work_and_failures_name_their_cause() {
         (client.call(json!(["allow", "scram", "DESCRIBE", kind, name]))).await;
     }
     let login = |user: &str, file: &str| format!("username = '{user}'\npassword_file = '{file}'\n");
-    let (as_scram, as_plain) = (&*login("scram", "password"), &*login("plain", "password"));
+    let as_scram = &*login("scram", "password");
+    let as_plain = &*login("plain", "password");
     let tls = "tls.ca_file = 'ca.pem'\n";
     let certificate = "tls.cert_file = 'client.crt'\ntls.key_file = 'client.key'";
     // The name, the address, the broker's keys, and the words of the error.

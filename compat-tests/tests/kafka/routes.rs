@@ -84,10 +84,8 @@ async fn only_committed_records_of_every_codec_are_read(kafka: &Kafka) {
     let client = &kafka.client;
     create_both(kafka, "codecs", 1).await;
     for (codec, first) in [("gzip", 0), ("snappy", 100), ("lz4", 200), ("zstd", 300)] {
-        let (records, settings) = (
-            numbered(first..first + 100),
-            json!({ "compression.type": codec }),
-        );
+        let records = numbered(first..first + 100);
+        let settings = json!({ "compression.type": codec });
         (client.call(json!(["produce", "codecs-in", records, settings]))).await;
     }
     let transactions = json!([
@@ -130,7 +128,8 @@ async fn topics_may_come_late_grow_and_be_created_again(kafka: &Kafka) {
 }
 
 async fn renamed_route_continues_and_reports_deleted_records(kafka: &Kafka) {
-    let (client, folder) = (&kafka.client, tempfile::tempdir().unwrap());
+    let client = &kafka.client;
+    let folder = tempfile::tempdir().unwrap();
     let run = async |route| {
         let config = copy(kafka, route, "old").replace("[[route]]", "[[route]]\nid = 'first'");
         Gateway::run_in(folder.path().into(), &config).await
@@ -210,8 +209,10 @@ async fn large_backlog_waits_in_kafka(kafka: &Kafka) {
 }
 
 async fn commands_know_kafka(kafka: &Kafka) {
-    let (client, folder) = (&kafka.client, tempfile::tempdir().unwrap());
-    let (program, file) = (bin("weida-gateway").unwrap(), folder.path().join("g.toml"));
+    let client = &kafka.client;
+    let folder = tempfile::tempdir().unwrap();
+    let program = bin("weida-gateway").unwrap();
+    let file = folder.path().join("g.toml");
     client.create("cli-in", 3).await;
     std::fs::write(&file, copy(kafka, "r", "cli")).unwrap();
     let check = ["--config", file.to_str().unwrap(), "check", "--connect"];
@@ -243,7 +244,8 @@ async fn commands_know_kafka(kafka: &Kafka) {
 
 /// Runs the cookbook's recipes with local addresses and no login.
 async fn recipes_work(kafka: &Kafka) {
-    let (client, port) = (&kafka.client, free_port());
+    let client = &kafka.client;
+    let port = free_port();
     let mosquitto = Process::builder("mosquitto")
         .args(["-p", &port.to_string()])
         .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")

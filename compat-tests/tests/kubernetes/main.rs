@@ -50,7 +50,8 @@ async fn post(folder: &Path, url: &str, token: &str, body: &Value) -> (String, V
 #[tokio::test]
 async fn pod_logs_in_with_keys_that_are_discovered_with_the_gateways_own_token() {
     let folder = tempfile::tempdir().unwrap();
-    let (folder, authority) = (folder.path(), TestCa::new().unwrap());
+    let folder = folder.path();
+    let authority = TestCa::new().unwrap();
     let write = |name: &str, text: &str| {
         std::fs::write(folder.join(name), text).unwrap();
         std::fs::set_permissions(folder.join(name), Permissions::from_mode(0o600)).unwrap();

@@ -61,7 +61,8 @@ async fn large_echo_stays_below_64_mib() {
     let mut stdout = client.stdout.take().unwrap();
     let counting = async {
         let mut buffer = vec![0; 1 << 20];
-        let (mut received, mut peak) = (0u64, 0u64);
+        let mut received = 0u64;
+        let mut peak = 0u64;
         loop {
             match stdout.read(&mut buffer).await.unwrap() {
                 0 => break (received, peak),

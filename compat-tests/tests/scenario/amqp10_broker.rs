@@ -30,7 +30,8 @@ async fn start_broker(port: u16) -> Process {
 /// Runs a job of the Proton client at an address of the broker, and returns its output lines.
 async fn run_proton_client(job: &str, port: u16, address: &str) -> Vec<String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_proton.py");
-    let (url, count) = (format!("amqp://127.0.0.1:{port}"), COUNT.to_string());
+    let url = format!("amqp://127.0.0.1:{port}");
+    let count = COUNT.to_string();
     let arguments = [script.to_str().unwrap(), job, &url, address, &count];
     let (code, out, stderr) = run_command("/usr/bin/python3", &arguments, b"").await;
     assert_eq!(code, Some(0), "{stderr}");

@@ -105,7 +105,8 @@ async fn documented_bridge_example_runs() {
     let secret = folder.join("mosquitto.password");
     std::fs::write(&secret, "s3cret\n").unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let (url, admin) = (format!("mqtt://127.0.0.1:{port}"), free_port());
+    let url = format!("mqtt://127.0.0.1:{port}");
+    let admin = free_port();
     let replacements = [
         ("mqtts://mosquitto.example", url.as_str()),
         ("0.0.0.0:7443", "127.0.0.1:0"),

@@ -30,7 +30,9 @@ pub(crate) trait StoringBroker {
 }
 
 fn configuration<K: StoringBroker>(port: u16, routes: &str) -> String {
-    let (protocol, scheme, admin) = (K::PROTOCOL, K::SCHEME, free_port());
+    let protocol = K::PROTOCOL;
+    let scheme = K::SCHEME;
+    let admin = free_port();
     format!(
         r#"
 [gateway]
@@ -101,7 +103,8 @@ buffer = {{ messages = 20 }}
     relay.cut();
     wait_for_state("retrying").await;
 
-    let (port, sent) = (gateway.mqtt_port.to_string(), SENT.to_string());
+    let port = gateway.mqtt_port.to_string();
+    let sent = SENT.to_string();
     let publish = async |policy: &str| {
         let publisher = Process::builder(python())
             .env(
@@ -118,7 +121,8 @@ buffer = {{ messages = 20 }}
             ]);
         publisher.spawn().await.unwrap()
     };
-    let (blocked, spilled) = (publish("block").await, publish("spill").await);
+    let blocked = publish("block").await;
+    let spilled = publish("spill").await;
     let numbers: Vec<String> = (0..SENT).map(|number| number.to_string()).collect();
     let qos0_arguments = ["-p", &port, "-t", "drop-oldest", "-q", "0", "-l"];
     run_command(
@@ -189,7 +193,8 @@ pub(crate) async fn poison_message_is_stored_and_replayed<K: StoringBroker>(brok
     broker.put("ill", "poison").await;
     broker.put("ill", "next").await;
     let peer = RejectingPeer::start().await;
-    let (from, url) = (K::source("ill"), &peer.url);
+    let from = K::source("ill");
+    let url = &peer.url;
     let route = format!(
         r#"
 [[route]]

@@ -48,7 +48,8 @@ async fn messages_unacknowledged_by_a_killed_broker_are_resent() {
             distinct_messages(&reader)
         );
     }
-    let (sent, unique) = (gateway.metric(sent).await.unwrap(), 5 * WINDOW);
+    let sent = gateway.metric(sent).await.unwrap();
+    let unique = 5 * WINDOW;
     println!("{unique} messages through 5 kills, none missing, {sent} sent");
     assert!(
         sent <= f64::from(2 * unique),

@@ -14,7 +14,8 @@ const MESSAGES: usize = 20;
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_go_from_one_mqtt_broker_to_another() {
     let folder = tempfile::tempdir().unwrap().keep();
-    let (near, far) = (free_port(), free_port());
+    let near = free_port();
+    let far = free_port();
     let _near = mosquitto::start(&folder, near, ANONYMOUS).await;
     let gateway = Gateway::run_in(
         folder.clone(),
@@ -67,7 +68,8 @@ bind = "127.0.0.1:{}"
     assert_eq!(gateway.metric(delivered).await, Some(0.0));
 
     let _far = mosquitto::start(&folder, far, ANONYMOUS).await;
-    let (far, count) = (far.to_string(), MESSAGES.to_string());
+    let far = far.to_string();
+    let count = MESSAGES.to_string();
     // The messages are retained, so the subscriber may connect late.
     let read = ["-p", &far, "-C", &count, "-W", "25", "-F", "%t %p"];
     let topics = [

@@ -59,10 +59,8 @@ bind = "127.0.0.1:{admin}"
 
     /// Resumes the link with a Proton receiver, and returns the numbers that it gets.
     async fn read(&self, count: &str) -> Vec<usize> {
-        let (script, url) = (
-            script("amqp_proton.py"),
-            format!("amqp://127.0.0.1:{}", self.port),
-        );
+        let script = script("amqp_proton.py");
+        let url = format!("amqp://127.0.0.1:{}", self.port);
         let arguments = [&*script, "resume", &url, "jobs", count];
         let (code, out, err) = run_command("/usr/bin/python3", &arguments, b"").await;
         assert_eq!(code, Some(0), "{err}");
@@ -126,10 +124,8 @@ async fn peer_is_reported_and_link_takeover_is_logged() {
         port: free_port(),
     };
     let gateway = harness.gateway().await;
-    let (script, url) = (
-        script("amqp_proton.py"),
-        format!("amqp://127.0.0.1:{}", harness.port),
-    );
+    let script = script("amqp_proton.py");
+    let url = format!("amqp://127.0.0.1:{}", harness.port);
     let arguments = [&*script, "twice", &url, "jobs"];
     let reading = run_command("/usr/bin/python3", &arguments, b"");
     let ((_, out, err), fingerprint) = tokio::join!(reading, authenticated_push(&gateway));

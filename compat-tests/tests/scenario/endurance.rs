@@ -37,7 +37,8 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
             1.0,
         )
         .await;
-    let (before, arrived) = (resident_mib(&gateway).await, peer.distinct());
+    let before = resident_mib(&gateway).await;
+    let arrived = peer.distinct();
     sleep(outage_length()).await;
     let grown = resident_mib(&gateway).await - before;
     assert!(grown < 16.0, "memory grew by {grown} MiB while idle");

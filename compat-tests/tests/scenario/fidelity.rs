@@ -120,7 +120,8 @@ to = {{ listener = "mqtt" }}
 async fn mirror_of_an_old_broker_follows_changes_and_is_restored_after_a_restart() {
     for version in ["3.1.1", "3.1"] {
         let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (source, mirror) = (free_port(), free_port());
+        let source = free_port();
+        let mirror = free_port();
         let _source = mosquitto(folders[0].path(), source).await;
         let mut restarting = mosquitto(folders[1].path(), mirror).await;
         retain(source, "r/door", "old").await;

@@ -128,7 +128,8 @@ async fn assert_output(mut proton: Process, expected: &[&str]) {
 
 /// Verifies every block, and returns the total size. Returns `None` if the transfer is reset.
 async fn read(transfer: &mut IncomingTransfer) -> Option<u64> {
-    let (mut buffer, mut blocks) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut blocks = 0;
     loop {
         let chunk = timeout(TIMEOUT, transfer.read_chunk(BLOCK - buffer.len()));
         match chunk.await.unwrap().ok()? {

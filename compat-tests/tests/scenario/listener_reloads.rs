@@ -124,7 +124,8 @@ bind = "127.0.0.1:{admin}"
 async fn an_amqp_listener_keeps_its_port_and_loses_nothing() {
     // The client sends one at a time, and waits for each outcome.
     const MESSAGES: usize = 60;
-    let (peer, admin) = (Peer::start().await, free_port());
+    let peer = Peer::start().await;
+    let admin = free_port();
     let configuration = |bytes: &str, address: &str, max_hops: u32| {
         format!(
             r##"

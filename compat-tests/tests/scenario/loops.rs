@@ -158,7 +158,8 @@ async fn wait_for_ring(mosquitto: &Mosquitto, routes: &[(&Gateway, &str)]) {
 /// suppresses it when it returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn message_passes_a_ring_of_three_gateways_once() {
-    let (one, other) = (Mosquitto::start().await, Mosquitto::start().await);
+    let one = Mosquitto::start().await;
+    let other = Mosquitto::start().await;
     let slots = [
         GatewaySlot::new().await,
         GatewaySlot::new().await,

@@ -186,7 +186,8 @@ async fn run_site(folder: &Path, is_converted: bool) -> String {
     } else {
         start(&site, "site.conf", tcp).await
     };
-    let (python, script) = (python(), script("migration_traffic.py"));
+    let python = python();
+    let script = script("migration_traffic.py");
     let ports = format!("{tcp} {websocket} {tls} {cloud} {plant}");
     shell(folder, &format!("{python:?} {script:?} ca.crt {ports}")).await
 }

@@ -144,7 +144,8 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
     peer.restart().await;
     let start = Instant::now();
     let reader = broker.reader("out/#").await;
-    let (broker_port, gateway_port) = (port.to_string(), gateway.mqtt_port.to_string());
+    let broker_port = port.to_string();
+    let gateway_port = gateway.mqtt_port.to_string();
     let done = async {
         for number in 0_u32.. {
             let number = number.to_string();

@@ -135,7 +135,8 @@ bind = "127.0.0.1:{admin}"
 /// nothing, and the third's backlog goes to its new destination.
 #[tokio::test(flavor = "multi_thread")]
 async fn reload_under_load_does_not_affect_other_routes() {
-    let (steady, fixed) = (Peer::start().await, Peer::start().await);
+    let steady = Peer::start().await;
+    let fixed = Peer::start().await;
     let url =
         |peer: &Peer, port: u16| format!("weida://{}@127.0.0.1:{port}/readings", peer.fingerprint);
     let admin = free_port();
@@ -237,7 +238,8 @@ bind = "127.0.0.1:{admin}"
 /// New connections get the new certificate, and existing ones stay open.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewed_certificate_is_used_without_a_restart() {
-    let (before, after) = (TestCa::new().unwrap(), TestCa::new().unwrap());
+    let before = TestCa::new().unwrap();
+    let after = TestCa::new().unwrap();
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let serve = |authority: &TestCa| {
@@ -275,10 +277,8 @@ bind = "127.0.0.1:{admin}"
 "##
     );
     let mut gateway = Gateway::run_in(folder.to_owned(), &configuration).await;
-    let (old, new) = (
-        trust_arguments(&before, "old.pem"),
-        trust_arguments(&after, "new.pem"),
-    );
+    let old = trust_arguments(&before, "old.pem");
+    let new = trust_arguments(&after, "new.pem");
     let existing = subscriber(gateway.mqtt_port, &old).await;
     let port = gateway.mqtt_port.to_string();
     let publish = async |trusted: &[String], text: &str| {
@@ -312,7 +312,8 @@ async fn broker_session_survives_reloads() {
     let folder = tempfile::tempdir().unwrap();
     let free = free_address();
     let _mosquitto = mosquitto(folder.path(), free.port()).await;
-    let (peer, admin) = (Peer::start().await, free_port());
+    let peer = Peer::start().await;
+    let admin = free_port();
     let configuration = |keep_alive: u32, extra: &str| {
         format!(
             r##"

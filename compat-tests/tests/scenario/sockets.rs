@@ -100,7 +100,8 @@ impl CurveKeys {
             let text = |octets: &[u8]| weida_zmq::z85::encode(octets).unwrap();
             (text(secret.as_bytes()), text(&public.0))
         };
-        let ((server_secret, server), (client_secret, client)) = (pair(), pair());
+        let (server_secret, server) = pair();
+        let (client_secret, client) = pair();
         Self {
             json: json!({
                 "server": server, "server_secret": server_secret,

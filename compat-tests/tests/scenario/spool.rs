@@ -93,8 +93,8 @@ impl RejectingPeer {
         let binding = listener.bind_quic(any, identity).await.unwrap();
         let rejects_poison = Arc::new(AtomicBool::new(true));
         let accepted_payloads = Arc::new(Mutex::new(Vec::new()));
-        let (is_rejecting, payloads) =
-            (Arc::clone(&rejects_poison), Arc::clone(&accepted_payloads));
+        let is_rejecting = Arc::clone(&rejects_poison);
+        let payloads = Arc::clone(&accepted_payloads);
         let mut reading = JoinSet::new();
         reading.spawn(async move {
             let _runtime = runtime;

@@ -42,7 +42,8 @@ struct Hop {
 impl Hop {
     /// Starts a gateway with recording disabled.
     async fn start() -> Self {
-        let (folder, file) = (tempfile::tempdir().unwrap(), base_config(ROUTES));
+        let folder = tempfile::tempdir().unwrap();
+        let file = base_config(ROUTES);
         let gateway = Gateway::run_in(folder.path().to_owned(), &file).await;
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let reader = runtime.subscriber(Trust::by_address());

@@ -53,7 +53,8 @@ fn comments<'a>(path: &str, text: &'a str) -> Vec<&'a str> {
 /// Returns the first capture group of every match of `pattern` in a comment that is not `valid`.
 fn invalid_citations(pattern: &str, valid: impl Fn(&str, &str) -> bool) -> Vec<String> {
     let pattern = Regex::new(pattern).unwrap();
-    let (mut checked, mut invalid) = (0, Vec::new());
+    let mut checked = 0;
+    let mut invalid = Vec::new();
     for (path, text) in text_files() {
         let lines = comments(&path, &text).into_iter();
         for citation in lines.flat_map(|line| pattern.captures_iter(line)) {

@@ -81,10 +81,12 @@ pub(crate) async fn last_profile(
     bounds: &Range<u64>,
 ) -> Result<Option<(Record, Profile)>, ClusterError> {
     // The search goes backwards, in windows that double.
-    let (mut end, mut window) = (bounds.end, 1);
+    let mut end = bounds.end;
+    let mut window = 1;
     while end > bounds.start {
         let start = end.saturating_sub(window).max(bounds.start);
-        let (mut next, mut last) = (start, None);
+        let mut next = start;
+        let mut last = None;
         while next < end {
             let records = log.read(next).await?;
             next = records.last().ok_or_else(|| missing(next))?.0 + 1;

@@ -55,7 +55,8 @@ pub async fn read_log(
     copy: Arc<dyn Store>,
     lease: Duration,
 ) -> Result<(), ClusterError> {
-    let (member, mut standby) = (member(log, copy, lease), Standby::new());
+    let member = member(log, copy, lease);
+    let mut standby = Standby::new();
     member.clear_copy().await?;
     while !standby.has_caught_up() {
         let step = async || match standby.first_end {
@@ -133,7 +134,9 @@ impl Restore {
         extra: Batch,
         mut progress: impl FnMut(u64),
     ) -> Result<bool, ClusterError> {
-        let (log, lease, checkpoints) = (self.log, self.lease, self.checkpoints);
+        let log = self.log;
+        let lease = self.lease;
+        let checkpoints = self.checkpoints;
         let inspect = async || {
             let bounds = log.bounds().await?;
             match checkpoints.verify(&*log).await? {
@@ -155,7 +158,8 @@ impl Restore {
         let mut tail = Tail::default();
         (tail.next, tail.base) = (bounds.end, base.unwrap_or(bounds.end));
         let mut writer = Owner::new(member, rand::random(), tail);
-        let (expiry, source) = (writer.lease_expiry(), self.source);
+        let expiry = writer.lease_expiry();
+        let source = self.source;
         let write = async {
             // Until it has a record with a profile again, a purged log counts as lost.
             if base.is_none() {

@@ -132,7 +132,8 @@ impl Owner {
             deadline: Arc::clone(&self.deadline),
         });
         let run = async move {
-            let (_copy, mut requests) = (copy, requests);
+            let _copy = copy;
+            let mut requests = requests;
             until(self.lease_expiry(), self.run(&mut requests, &release)).await
         };
         (store, Box::pin(run))
@@ -146,7 +147,8 @@ impl Owner {
         let interval = heartbeat_interval(self.member.lease);
         let mut heartbeat_at = Instant::now() + interval;
         loop {
-            let (is_copying, bytes_before) = (self.compaction.is_copying(), self.tail.bytes);
+            let is_copying = self.compaction.is_copying();
+            let bytes_before = self.tail.bytes;
             tokio::select! {
                 biased;
                 () = release.cancelled() => break,
@@ -178,7 +180,8 @@ impl Owner {
         first: Request,
         requests: &mut mpsc::Receiver<Request>,
     ) -> Result<(), ClusterError> {
-        let (mut group, mut merged) = (Vec::new(), Batch::new().with_deferred_sync());
+        let mut group = Vec::new();
+        let mut merged = Batch::new().with_deferred_sync();
         let mut next = Some(first);
         while let Some(request) = next {
             (request.batch.writes().iter()).for_each(|write| merged.push(write.clone()));

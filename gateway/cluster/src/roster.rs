@@ -276,7 +276,9 @@ impl Roster {
     /// # Errors
     /// Fails if a running gateway that was there first has other settings.
     pub(crate) fn may_join(&self) -> Result<bool, ClusterError> {
-        let (mut is_waiting, mut is_disputed, mut is_confirmed) = (false, false, false);
+        let mut is_waiting = false;
+        let mut is_disputed = false;
+        let mut is_confirmed = false;
         for peer in self.peers.values().filter(|peer| peer.is_senior) {
             let is_running = !peer.is_historic && peer.announcement.phase != GatewayPhase::Joining;
             match self.own.profile.check(&peer.announcement.profile) {

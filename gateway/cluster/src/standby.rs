@@ -217,7 +217,8 @@ impl Standby {
     }
 
     fn report(&self, member: &Member, id: Option<u64>) {
-        let (mut status, position) = (member.status.lock(), self.tail.next - 1);
+        let mut status = member.status.lock();
+        let position = self.tail.next - 1;
         let applied = position.saturating_sub(status.position);
         (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
         status.checkpoint = self.checkpoint;
@@ -273,7 +274,8 @@ impl Standby {
     /// Tries to append a claim. The next read shows whether it counts.
     async fn claim(&self, member: &Member, id: u64) -> Result<bool, ClusterError> {
         if let Some(start) = self.start.filter(|start| *start > self.tail.base) {
-            let (first, last) = (self.tail.base, start - 1);
+            let first = self.tail.base;
+            let last = start - 1;
             let problem = format!("records {first} to {last} were deleted, but are still needed");
             return Err(unavailable(problem));
         }

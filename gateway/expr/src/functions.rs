@@ -139,7 +139,8 @@ pub(crate) fn double(value: &dyn Val) -> Option<f64> {
 /// Applies an operator to any two numbers. The result is an integer if both are integers, except
 /// for a division with a remainder: `21 / 2` must not differ from `21.0 / 2`.
 fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
-    let (left, right) = (args[0].as_ref(), args[1].as_ref());
+    let left = args[0].as_ref();
+    let right = args[1].as_ref();
     if matches!(OPERATOR, '/' | '%') && double(right) == Some(0.0) {
         return Err(ExecutionError::DivisionByZero(Value::Null));
     }

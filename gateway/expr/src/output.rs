@@ -91,7 +91,8 @@ pub(crate) fn payload(
     as_cbor: bool,
 ) -> Result<(Vec<u8>, &'static str), EvalProblem> {
     let value = unwrap_optional(value);
-    let (encoder, mut out) = (Encoder { value, depth: 0 }, Vec::with_capacity(128));
+    let encoder = Encoder { value, depth: 0 };
+    let mut out = Vec::with_capacity(128);
     if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
         Ok((bytes.inner().to_vec(), "application/octet-stream"))
     } else if as_cbor {
@@ -119,7 +120,8 @@ struct Encoder<'a, 'v> {
 
 impl Serialize for Encoder<'_, '_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let (value, depth) = (unwrap_optional(self.value), self.depth + 1);
+        let value = unwrap_optional(self.value);
+        let depth = self.depth + 1;
         if self.depth > MAX_VALUE_DEPTH {
             Err(S::Error::custom("it nests too deeply"))
         } else if let Some(text) = value.downcast_ref::<CelString<'_>>() {

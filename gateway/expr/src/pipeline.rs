@@ -162,7 +162,8 @@ impl Pipeline {
         steps: Option<&'s mut Vec<Step>>,
     ) -> Run<'a, 's> {
         let is_deletion = is_deletion(envelope);
-        let (lookup, input_type) = (&self.expressions.lookup, &self.expressions.input_type);
+        let lookup = &self.expressions.lookup;
+        let input_type = &self.expressions.input_type;
         Run {
             scope: Scope::new(envelope, &self.reads, lookup.as_ref(), input_type.as_ref()),
             is_deletion,
@@ -265,7 +266,8 @@ impl Pipeline {
             }
             None => output::payload(value, self.writes_cbor)?,
         };
-        let (got_bytes, max_bytes) = (payload.len(), self.max_payload_bytes);
+        let got_bytes = payload.len();
+        let max_bytes = self.max_payload_bytes;
         if got_bytes > max_bytes {
             return Err(EvalProblem::TooLarge {
                 got_bytes,

@@ -85,7 +85,8 @@ impl MessageType {
 
 impl PartialEq for MessageType {
     fn eq(&self, other: &Self) -> bool {
-        let (own, others) = (self.0.parent_pool(), other.0.parent_pool());
+        let own = self.0.parent_pool();
+        let others = other.0.parent_pool();
         self.0.full_name() == other.0.full_name()
             && own
                 .file_descriptor_protos()
@@ -205,10 +206,8 @@ fn write_message(
     value: &dyn Val,
     depth: usize,
 ) -> Result<DynamicMessage, String> {
-    let (mut message, name) = (
-        DynamicMessage::new(descriptor.clone()),
-        descriptor.full_name(),
-    );
+    let mut message = DynamicMessage::new(descriptor.clone());
+    let name = descriptor.full_name();
     let text = value.downcast_ref::<CelString<'_>>();
     let time = value
         .downcast_ref::<CelTimestamp>()
@@ -263,13 +262,12 @@ fn mismatch(field: &FieldDescriptor, value: &dyn Val) -> String {
 }
 
 fn write_field(field: &FieldDescriptor, value: &dyn Val, depth: usize) -> Result<Value, String> {
-    let (list, map) = (
-        value.downcast_ref::<CelList<'_>>(),
-        value.downcast_ref::<CelMap<'_>>(),
-    );
+    let list = value.downcast_ref::<CelList<'_>>();
+    let map = value.downcast_ref::<CelMap<'_>>();
     match (field.kind(), list, map) {
         (Kind::Message(entry), _, Some(map)) if field.is_map() => {
-            let (keys, values) = (entry.map_entry_key_field(), entry.map_entry_value_field());
+            let keys = entry.map_entry_key_field();
+            let values = entry.map_entry_value_field();
             let entries = map.inner().iter().map(|(key, element)| {
                 let key = write(&keys, key.inner(), depth)?.into_map_key();
                 let key = key.ok_or_else(|| mismatch(field, value))?;

@@ -190,7 +190,8 @@ impl<'a> Rewriter<'a> {
             Expr::List(list) => Some(list.elements.len() as u64),
             _ => None,
         };
-        let (outer_loop, level) = (self.message_loop, self.locals.len());
+        let outer_loop = self.message_loop;
+        let level = self.locals.len();
         let mut element = range.origin;
         if literal_length.is_none() && range.origin != Origin::Constant {
             if outer_loop.is_some_and(|outer_element| range.origin < outer_element) {

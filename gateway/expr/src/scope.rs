@@ -117,7 +117,8 @@ impl<'a> Scope<'a> {
     }
 
     fn segments(&self) -> CelList<'static> {
-        let (name, syntax) = (self.envelope.topic.as_str(), self.envelope.topic.syntax());
+        let name = self.envelope.topic.as_str();
+        let syntax = self.envelope.topic.syntax();
         let segments = syntax.split(name).map(|segment| {
             let mut decoded = String::new();
             syntax.decode(segment, &mut decoded);
@@ -188,7 +189,8 @@ struct Resolver<'s, 'a> {
 
 impl VariableResolver for Resolver<'_, '_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
-        let (scope, envelope) = (self.scope, self.scope.envelope);
+        let scope = self.scope;
+        let envelope = self.scope.envelope;
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
             "json" | "cbor" | "protobuf" => {

@@ -65,7 +65,8 @@ pub(crate) fn payloads(value: &dyn Val) -> Result<Vec<Payload>, EvalProblem> {
 
 impl Parts {
     pub(crate) fn new(whole: &Envelope, payloads: Vec<Payload>, id_headers: &[String]) -> Self {
-        let (mut whole, mut ids) = (whole.clone(), Vec::new());
+        let mut whole = whole.clone();
+        let mut ids = Vec::new();
         whole.headers.retain(|name, value| {
             let mut known = ID_HEADERS
                 .into_iter()

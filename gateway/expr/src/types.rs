@@ -191,11 +191,13 @@ fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
         }
         (operators::CONDITIONAL, [condition, left, right]) => {
             expect(condition, Types::BOOL)?;
-            let (left, right) = (check(left)?, check(right)?);
+            let left = check(left)?;
+            let right = check(right)?;
             return Ok(if left == right { left } else { Types::ANY });
         }
         (operators::EQUALS | operators::NOT_EQUALS, [left, right]) => {
-            let (left, right) = (check(left)?, check(right)?);
+            let left = check(left)?;
+            let right = check(right)?;
             return match left.overlaps(right) || [left, right].contains(&Types::NULL) {
                 true => Ok(Types::BOOL),
                 false => fail(tree, format!("{left} never equals {right}")),

@@ -67,7 +67,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_end_by_age_and_by_number() {
-        let (cache, ttl) = (Cache::new(4), Duration::from_secs(1));
+        let cache = Cache::new(4);
+        let ttl = Duration::from_secs(1);
         let key = |number: u8| cache.key(&[&[number]]);
         (0..5).for_each(|number| cache.insert(key(number), number, ttl));
         assert!((0..5).filter_map(|number| cache.get(key(number))).eq(2..5));

@@ -178,7 +178,8 @@ fn check_exactly_one(keys: &[&str; 3], section: &Section, out: &mut Diagnostics)
 }
 
 fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
-    let (name, location) = (path.display(), section.value("file"));
+    let name = path.display();
+    let location = section.value("file");
     if !files::is_in_snapshot(path) && !path.exists() {
         return report!(out, error "E013" at location, "{name} does not exist";
             help: "run `weida-gateway passwd --file {name} set NAME` to create it");

@@ -58,7 +58,8 @@ impl Credentials {
     /// # Errors
     /// Fails if a file is unreadable or invalid.
     pub fn prepare(&self, configs: &[CredentialConfig]) -> Result<PreparedCredentials, LoadError> {
-        let (active, none) = (self.tenants.load_full(), Sources::default());
+        let active = self.tenants.load_full();
+        let none = Sources::default();
         let mut tenants = Tenants::new();
         for config in configs {
             let tenant = config.tenant.clone().unwrap_or_default();
@@ -136,7 +137,8 @@ impl Credentials {
     }
 
     fn password_identity(&self, tenant: Option<&str>, user: &str, hash: &str) -> Identity {
-        let (name, hash) = (Box::<str>::from(user), Box::<str>::from(hash));
+        let name = Box::<str>::from(user);
+        let hash = Box::<str>::from(hash);
         self.bind(Identity::user(user), tenant, move |sources| {
             sources.hash(&name) == Some(&hash)
         })
@@ -157,7 +159,8 @@ impl Credentials {
             && has(AuthMethod::Http)
             && hash.is_none()
         {
-            let (identity, url) = (callout.verify(login).await?, callout.config.url.clone());
+            let identity = callout.verify(login).await?;
+            let url = callout.config.url.clone();
             let identity = identity.with_method(AuthMethod::Http);
             return Ok(self.bind(identity, login.tenant, move |sources| {
                 let callout = sources.callout.as_ref();

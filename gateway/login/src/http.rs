@@ -83,7 +83,8 @@ impl JsonEndpoint {
             headers.insert(AUTHORIZATION, value.or(Err(RequestError::Token))?);
         }
         let response = self.client.send_repeatable(request).await?;
-        let (status, mut body) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut body = Vec::new();
         read_body(response.into_body(), MAX_BODY_BYTES, &mut body).await?;
         Ok((status, body))
     }

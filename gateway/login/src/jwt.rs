@@ -182,7 +182,8 @@ impl Issuer {
             validation.set_audience(&self.config.audience);
             validation.set_required_spec_claims(&["exp", "aud"]);
         }
-        let (keys, mut error) = (self.keys(), UNKNOWN_KEY);
+        let keys = self.keys();
+        let mut error = UNKNOWN_KEY;
         for key in keys.candidates(header) {
             match jsonwebtoken::decode::<Claims>(token, &key.decoding, &validation) {
                 Ok(data) => return self.identify(&data.claims, &key.digest),

@@ -107,7 +107,8 @@ impl PasswordFile {
             invalid(&error.as_bytes()[..valid], "invalid UTF-8")
         })?;
         text.shrink_to_fit();
-        let (mut names, mut end) = (Vec::new(), 0);
+        let mut names = Vec::new();
+        let mut end = 0;
         for line in text.split_inclusive('\n') {
             let start = end;
             end += line.len();

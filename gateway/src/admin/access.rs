@@ -198,10 +198,12 @@ impl AccessControl {
         + Sync
         + 'static,
     ) -> Router<Arc<GatewayState>> {
-        let (access, state) = (Arc::clone(self), Arc::clone(state));
+        let access = Arc::clone(self);
+        let state = Arc::clone(state);
         // With `route_layer`, unknown paths return 404 even to unauthenticated callers.
         router.route_layer(from_fn(move |request: Request, next: Next| {
-            let (access, state) = (Arc::clone(&access), Arc::clone(&state));
+            let access = Arc::clone(&access);
+            let state = Arc::clone(&state);
             let authorize = authorize.clone();
             async move {
                 let caller = match authorize(&access, &request) {
@@ -211,7 +213,8 @@ impl AccessControl {
                     }
                     Err(rejection) => {
                         let rejection = access.throttle(rejection, &request);
-                        let (method, path) = (request.method().as_str(), request.uri().path());
+                        let method = request.method().as_str();
+                        let path = request.uri().path();
                         rejection.audit(&state, &request_origin(&request), method, path);
                         return rejection.problem().into_response();
                     }
@@ -317,7 +320,8 @@ impl AccessControl {
                     && address.ip().is_loopback()
                     && is_local_dashboard_action(request)
                 {
-                    let (role, principal) = (Role::Operate, "local dashboard".to_owned());
+                    let role = Role::Operate;
+                    let principal = "local dashboard".to_owned();
                     return Caller {
                         role,
                         principal,
@@ -333,7 +337,8 @@ impl AccessControl {
             }
         };
         let mut presented = request.headers().get_all(header::AUTHORIZATION).iter();
-        let (first, second) = (presented.next(), presented.next());
+        let first = presented.next();
+        let second = presented.next();
         let (role, principal) = match tokenless_principal {
             // If no tokens are configured, a presented one is ignored.
             Some(principal) if first.is_none() || settings.tokens.is_empty() => {

@@ -279,7 +279,8 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .merge(access.guard(&state, Role::Admin, admin))
         .fallback(async || Problem::new(StatusCode::NOT_FOUND, "not_found", "no such endpoint"))
         .method_not_allowed_fallback(async || {
-            let (status, code) = (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed");
+            let status = StatusCode::METHOD_NOT_ALLOWED;
+            let code = "method_not_allowed";
             Problem::new(status, code, "method not allowed")
         })
         .layer(DefaultBodyLimit::max(MAX_BODY))

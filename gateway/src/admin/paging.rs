@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn cursor_walks_the_whole_list() {
-        let (mut seen, mut cursor) = (Vec::new(), None);
+        let mut seen = Vec::new();
+        let mut cursor = None;
         loop {
             let limit = Some(3);
             let page = Paging { limit, cursor }.page((0..8).collect(), |item| *item);

@@ -50,7 +50,8 @@ impl PendingActions {
         };
         let (parts, body) = request.into_parts();
         let Ok(body) = to_bytes(body, MAX_BODY).await else {
-            let (status, code) = (StatusCode::PAYLOAD_TOO_LARGE, "too_large");
+            let status = StatusCode::PAYLOAD_TOO_LARGE;
+            let code = "too_large";
             return Problem::new(status, code, "request body exceeds 1 MiB").into_response();
         };
         on_received();
@@ -87,7 +88,9 @@ mod tests {
         let [started, disconnected, proceed, done] =
             std::array::from_fn(|_| CancellationToken::new());
         let handler = {
-            let (started, proceed, done) = (started.clone(), proceed.clone(), done.clone());
+            let started = started.clone();
+            let proceed = proceed.clone();
+            let done = done.clone();
             move || async move {
                 started.cancel();
                 proceed.cancelled().await;
@@ -97,7 +100,8 @@ mod tests {
         let actions = Arc::new(PendingActions::default());
         let on_disconnect = disconnected.clone();
         let guard = from_fn(move |request: Request, next: Next| {
-            let (actions, on_disconnect) = (Arc::clone(&actions), on_disconnect.clone());
+            let actions = Arc::clone(&actions);
+            let on_disconnect = on_disconnect.clone();
             async move {
                 let _guard = on_disconnect.drop_guard();
                 actions.run(request, next, || {}).await

@@ -90,7 +90,8 @@ fn open_components(state: &GatewayState) -> (Arc<FakeState>, BrokerStatus) {
 
 #[test]
 fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
-    let (state, now) = (state(), tokio::time::Instant::now());
+    let state = state();
+    let now = tokio::time::Instant::now();
     let (fake_state, broker) = open_components(&state);
     let connection = broker.connection();
     connection.set_connected(None);
@@ -320,8 +321,10 @@ fn only_declared_metrics_are_exported() {
 /// Sends a 10-byte message through a route. The sink reports `first`, and accepts the retry 3 ms
 /// later.
 async fn deliver_with_retry(route: &RouteHandle, first: Outcome) {
-    let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
-    let (topic, now) = (Topic::new(&SLASHES, "a"), tokio::time::Instant::now());
+    let mut source = route.ends().source();
+    let mut sink = route.ends().sink().unwrap();
+    let topic = Topic::new(&SLASHES, "a");
+    let now = tokio::time::Instant::now();
     source.push(None, Envelope::new(topic, vec![0; 10].into(), now));
     source.acks(&mut Vec::new()).await;
     let mut deliveries = Vec::new();
@@ -659,7 +662,8 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
         }
     }
 
-    let (state, fan_out): (_, Arc<dyn FanOut>) = (state(), Arc::new(DecliningFanOut));
+    let state = state();
+    let fan_out: Arc<dyn FanOut> = Arc::new(DecliningFanOut);
     state.routes()[0].set_fan_out(Arc::downgrade(&fan_out));
     let status = serde_json::to_value(Status::new(&state)).unwrap();
     let worst = &status["routes"][0]["copies_dropped"][0];
@@ -708,7 +712,8 @@ mod tap;
 #[test]
 fn dashboard_files_are_complete_and_self_contained() {
     let server = AdminServer::start(&admin_config(Some("secret"), true), state()).unwrap();
-    let (mut paths, mut index) = (vec!["/".to_owned()], 0);
+    let mut paths = vec!["/".to_owned()];
+    let mut index = 0;
     while let Some(path) = paths.get(index).cloned() {
         index += 1;
         let stream = TcpStream::connect(server.address()).unwrap();

@@ -153,7 +153,8 @@ impl AdminClient {
 
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
     pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
-        let (mut items, mut cursor) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut cursor = String::new();
         loop {
             let path = format!("{path}?limit=1000{filter}{cursor}");
             let page = self.json(Method::Get, &path)?;

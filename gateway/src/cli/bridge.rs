@@ -214,7 +214,8 @@ impl Arguments {
             Side::From => (&self.from, &self.from_user),
             Side::To => (&self.to, &self.to_user),
         };
-        let (flag, variable) = (side.as_str(), side.password_variable());
+        let flag = side.as_str();
+        let variable = side.password_variable();
         let parsed = match side {
             Side::From => BrokerUrl::parse(text),
             Side::To => BrokerUrl::parse_destination(text),
@@ -281,7 +282,8 @@ impl Arguments {
             .into_iter()
             .flat_map(|(field, values)| values.iter().map(move |value| (field, value.clone())));
         let selection = Selection(values.collect());
-        let (setup, product) = (side.setup(broker), broker.setup().product);
+        let setup = side.setup(broker);
+        let product = broker.setup().product;
         let accepted: Vec<Field> = setup.keys.iter().map(|(field, _)| *field).collect();
         let flags = |fields: &[Field]| {
             let flags = fields.iter().map(|field| side.flag(*field));
@@ -300,7 +302,8 @@ impl Arguments {
             )));
         }
         if is_incomplete(setup, &selection) {
-            let (url, needed) = (&broker.url, flags(setup.required_fields));
+            let url = &broker.url;
+            let needed = flags(setup.required_fields);
             return Err(terminal::usage(format!(
                 "the {product} at {url} needs {needed}"
             )));

@@ -94,7 +94,9 @@ struct Progress {
 impl Demo {
     /// Returns `None` if the gateway lacks a listener that the demo needs.
     fn new(endpoints: &Endpoints, state: Arc<GatewayState>) -> Option<Self> {
-        let (mqtt, amqp, weida) = (endpoints.mqtt, endpoints.amqp?, &endpoints.weida);
+        let mqtt = endpoints.mqtt;
+        let amqp = endpoints.amqp?;
+        let weida = &endpoints.weida;
         let flow = |route, sender, topic, millis, receiver| Flow {
             route,
             sender,
@@ -326,7 +328,8 @@ impl Flow {
 
 /// Returns when `received` has not changed for `limit`. Paused time does not count.
 async fn wait_until_stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> bool) {
-    let (mut seen, mut idle_time) = (received.get(), Duration::ZERO);
+    let mut seen = received.get();
+    let mut idle_time = Duration::ZERO;
     while idle_time < limit {
         sleep(POLL_INTERVAL).await;
         // Adding up polls instead of reading the clock ignores time during which the process was
@@ -359,7 +362,8 @@ impl Sample<'_> {
 impl fmt::Display for Sample<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { flow, message } = self;
-        let (from, to) = (flow.sender.protocol(), flow.receiver.protocol());
+        let from = flow.sender.protocol();
+        let to = flow.receiver.protocol();
         write!(
             f,
             "{:<13}   {from:<8} {:<15}  ->  {to:<8} {}",
@@ -381,7 +385,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stall_is_reported_one_timeout_after_the_last_message() {
-        let (received, start) = (Cell::new(0), Instant::now());
+        let received = Cell::new(0);
+        let start = Instant::now();
         let traffic = async {
             for count in 1..=60 {
                 sleep(Duration::from_secs(1)).await;

@@ -72,7 +72,8 @@ pub(super) fn toml_entry(key: &str, value: impl fmt::Display) -> String {
 
 /// Returns `base`, or the first of `base-2`, `base-3` and so on that is not taken.
 fn unique_name(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let (mut name, mut number) = (base.to_owned(), 1);
+    let mut name = base.to_owned();
+    let mut number = 1;
     while is_taken(&name) {
         number += 1;
         name = format!("{base}-{number}");
@@ -149,7 +150,8 @@ impl fmt::Display for ConfigDraft {
         let brokers = self.brokers.iter().filter(|broker| !broker.is_listener);
         tables.extend(brokers.map(|broker| self.broker_table(broker)));
         tables.extend(self.routes.iter().map(|Route { name, from, to }| {
-            let (from, to) = (from.entries.join(", "), to.entries.join(", "));
+            let from = from.entries.join(", ");
+            let to = to.entries.join(", ");
             format!("[[route]]\nname = \"{name}\"\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
         }));
         tables.extend((!self.listeners.is_empty()).then(|| self.listeners.clone()));

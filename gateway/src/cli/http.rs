@@ -201,7 +201,8 @@ async fn read_body(
     response: Response<ResponseBody>,
     deadline: Instant,
 ) -> Result<HttpResponse, BoxError> {
-    let (status, mut body) = (response.status(), Vec::new());
+    let status = response.status();
+    let mut body = Vec::new();
     let read = http::read_body(response.into_body(), MAX_RESPONSE_BYTES, &mut body);
     let read = timeout_at(deadline, read).await;
     read.map_err(|_| "the response did not end in time")??;

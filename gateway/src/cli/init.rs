@@ -275,7 +275,8 @@ impl GeneratedConfig {
             else {
                 continue;
             };
-            let (mut file, mut number) = (format!("{name}.password"), 1);
+            let mut file = format!("{name}.password");
+            let mut number = 1;
             while self.path.with_file_name(&file).symlink_metadata().is_ok() {
                 number += 1;
                 file = format!("{name}.{number}.password");

@@ -73,7 +73,8 @@ fn list(client: &AdminClient) -> Result<u8, u8> {
         terminal::note("all stored messages belong to running routes");
     }
     let lines = spools.iter().map(|spool| {
-        let (route, messages) = (sanitize(&spool["route"]), &spool["messages"]);
+        let route = sanitize(&spool["route"]);
+        let messages = &spool["messages"];
         let mut line = format!("{route}: {messages} messages");
         for state in as_array(&spool["source_state"]) {
             line += &format!(", {}", sanitize(state));
@@ -85,7 +86,8 @@ fn list(client: &AdminClient) -> Result<u8, u8> {
 
 /// Prints one page at a time, because a spool can be larger than memory.
 fn export(client: &AdminClient, name: &str) -> Result<u8, u8> {
-    let (path, mut cursor) = (spool_path(name), String::new());
+    let path = spool_path(name);
+    let mut cursor = String::new();
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     loop {
         let page = client.json(Method::Get, &format!("{path}?limit=1000{cursor}"))?;

@@ -145,7 +145,8 @@ fn render(detail: &Value) -> String {
         line("config", &format!("{generation} ({hash})"));
     }
     for alarm in as_array(&status["alarms"]) {
-        let (subject, message) = (sanitize(&alarm["subject"]), sanitize(&alarm["message"]));
+        let subject = sanitize(&alarm["subject"]);
+        let message = sanitize(&alarm["message"]);
         line("alarm", &format!("{subject}: {message}"));
     }
     for usage in as_array(&status["store_usage"]) {
@@ -160,7 +161,8 @@ fn render(detail: &Value) -> String {
         line("store", &sanitize(&text.into()));
     }
     for listener in as_array(&status["listeners"]) {
-        let (name, protocol) = (sanitize(&listener["name"]), sanitize(&listener["protocol"]));
+        let name = sanitize(&listener["name"]);
+        let protocol = sanitize(&listener["protocol"]);
         line(
             "listener",
             &format!("{name} ({protocol}) {}", sanitize(&listener["address"])),
@@ -171,7 +173,8 @@ fn render(detail: &Value) -> String {
             reason if reason.is_empty() => reason,
             reason => format!(" ({reason})"),
         };
-        let (name, state) = (sanitize(&broker["name"]), sanitize(&broker["state"]));
+        let name = sanitize(&broker["name"]);
+        let state = sanitize(&broker["state"]);
         let address = match sanitize(&broker["address"]) {
             address if address.is_empty() => address,
             address => format!(" at {address}"),
@@ -203,7 +206,8 @@ fn render(detail: &Value) -> String {
         let rate = route["delivered_per_second"].as_f64();
         let rate = rate.filter(|rate| *rate > 0.0);
         let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1}/s"));
-        let (name, state) = (sanitize(&route["name"]), sanitize(&route["state"]));
+        let name = sanitize(&route["name"]);
+        let state = sanitize(&route["state"]);
         line(
             "route",
             &format!("{name} {state}{reason}{counts}, dropped {dropped}{stored}{rate}"),
@@ -226,7 +230,8 @@ pub(super) fn stored_messages(route: &Value) -> String {
 
 /// Formats the hint for a route that has matched nothing.
 pub(super) fn unmatched_hint(route: &Value) -> Option<String> {
-    let (name, hint) = (sanitize(&route["name"]), &route["unmatched"]);
+    let name = sanitize(&route["name"]);
+    let hint = &route["unmatched"];
     let topics = as_array(&hint["similar_topics"]).iter();
     let similar = match &*Vec::from_iter(topics.map(sanitize)).join("`, `") {
         "" => String::new(),

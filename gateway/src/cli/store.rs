@@ -245,7 +245,9 @@ pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> 
 fn print_findings(findings: &Findings) -> Option<u64> {
     let findings = findings.list();
     for damage in &findings {
-        let (file, kind, records) = (&damage.file, damage.kind, damage.records);
+        let file = &damage.file;
+        let kind = damage.kind;
+        let records = damage.records;
         terminal::out(format!("{file}: {kind} (records: {records})"));
     }
     let records = findings

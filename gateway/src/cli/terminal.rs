@@ -73,7 +73,8 @@ pub(super) fn report(report: &Diagnostics) {
     let mut stderr = std::io::stderr().lock();
     // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = stderr.write_all(text.as_bytes());
-    let (errors, warnings) = (report.error_count(), report.warning_count());
+    let errors = report.error_count();
+    let warnings = report.warning_count();
     if errors + warnings > 0 {
         let _: std::io::Result<()> = writeln!(stderr, "{}", format_counts(errors, warnings));
     }

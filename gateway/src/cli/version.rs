@@ -9,7 +9,8 @@ use super::terminal;
 /// Prints the build information and returns the exit code, if the arguments are exactly `--version`
 /// and `--json`. Otherwise returns `None`.
 pub(super) fn handle(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
-    let (mut version, mut as_json) = (false, false);
+    let mut version = false;
+    let mut as_json = false;
     let only_known = arguments.all(|argument| {
         match argument.to_str() {
             Some("--version" | "-V") => version = true,

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn local_address_has_a_family_that_the_network_and_the_socket_support() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let (v4, v6) = (ip("192.0.2.1"), ip("2001:db8::1"));
+        let v4 = ip("192.0.2.1");
+        let v6 = ip("2001:db8::1");
         for (own, servers, bind, expected) in [
             (vec![v4, v6], vec![v6, v4], None, v4),
             (vec![v4, v6], vec![v6], None, v6),

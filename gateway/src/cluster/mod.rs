@@ -228,7 +228,8 @@ impl Cluster {
     /// Returns the description of this gateway, without an address. Also derives the secret of the
     /// failed logins from its key.
     fn profile(&self, resources: &Resources, admin: SocketAddr) -> Result<Profile, RunError> {
-        let (config, state) = (&self.config, &resources.state);
+        let config = &self.config;
+        let state = &resources.state;
         // The private key is the last block. The certificates may differ between the gateways.
         let pem = Zeroizing::new(resources.identity.to_pem().map_err(fatal)?);
         let key = pem.rsplit("-----BEGIN").next().unwrap_or_default();
@@ -257,7 +258,8 @@ impl Cluster {
 
     /// Opens one of the cluster's logs. It connects on first use.
     fn log(&self, part: LogPart) -> Result<Arc<dyn ReplicatedLog>, ClusterError> {
-        let (config, spec) = (&self.config, self.settings.log_spec(part));
+        let config = &self.config;
+        let spec = self.settings.log_spec(part);
         let component = self.settings.component(&config.components);
         let log = config.with_files(|| component?.open_log(&spec));
         let log = log.expect("the configuration was validated");

@@ -76,8 +76,11 @@ pub(super) async fn exchange(
     mut status: watch::Receiver<ClusterStatus>,
     notes: watch::Sender<Value>,
 ) -> Infallible {
-    let (mut own, mut hashed, mut offset) = (OperatorState::default(), Arc::default(), 0);
-    let (bans, mut ticks) = (state.bans(), interval(INTERVAL));
+    let mut own = OperatorState::default();
+    let mut hashed = Arc::default();
+    let mut offset = 0;
+    let bans = state.bans();
+    let mut ticks = interval(INTERVAL);
     let mut records = bans.records.subscribe();
     records.mark_changed();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -43,7 +43,8 @@ pub(super) fn read(
     adapters: &[AnyAdapter],
     out: &mut Diagnostics,
 ) -> Vec<AclRule> {
-    let (tables, known) = (root.sections("listener"), names(root, "listener"));
+    let tables = root.sections("listener");
+    let known = names(root, "listener");
     let mut listeners: Vec<&AnyInstance> = instances.iter().collect();
     listeners.retain(|instance| instance.listener().is_some());
     let errors = out.error_count();

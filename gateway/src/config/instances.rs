@@ -51,9 +51,11 @@ pub(super) fn read(
     settings: &GatewaySettings,
     out: &mut Diagnostics,
 ) -> (Vec<AnyInstance>, InstanceNames) {
-    let (mut instances, mut names) = (Vec::new(), InstanceNames::default());
+    let mut instances = Vec::new();
+    let mut names = InstanceNames::default();
     for role in [RoleKind::Listener, RoleKind::Broker] {
-        let (table, mut taken) = (role.as_str(), HashSet::new());
+        let table = role.as_str();
+        let mut taken = HashSet::new();
         for section in root.sections(table) {
             let errors = out.error_count();
             let name = unique_name(&section, table, &mut taken, out).map(Arc::<str>::from);
@@ -139,7 +141,8 @@ fn report_missing_address(
     {
         return false;
     }
-    let (json, host) = (section.to_json(), section.text("host"));
+    let json = section.to_json();
+    let host = section.text("host");
     let port = json
         .get("port")
         .map(|port| port.to_string().replace('"', ""));
@@ -298,7 +301,8 @@ fn adapter_for_url<'a>(
     brokers: &[&'a AnyAdapter],
     out: &mut Diagnostics,
 ) -> Option<&'a AnyAdapter> {
-    let (url, mut location) = (*section.texts("url").first()?, section.item("url", 0));
+    let url = *section.texts("url").first()?;
+    let mut location = section.item("url", 0);
     let scheme = url.split_once("://").map(|(scheme, _)| scheme);
     let handles = |adapter: &&AnyAdapter| {
         scheme.is_some_and(|url_scheme| adapter.schemes.contains(&url_scheme))
@@ -396,7 +400,8 @@ fn check_listener(
     root: &Section,
     out: &mut Diagnostics,
 ) {
-    let (section, caps) = (&instance.section, &instance.caps);
+    let section = &instance.section;
+    let caps = &instance.caps;
     if let Some(tls) = &listener.tls {
         weida_net::check::server_tls(tls, &section.section("tls"), out);
         if caps.addresses.iter().any(|address| address.ip().is_none()) {
@@ -422,7 +427,8 @@ fn check_credentials(
     out: &mut Diagnostics,
 ) {
     let has = |method| listener.auth.contains(&method);
-    let (has_jwt, has_http) = (has(AuthMethod::Jwt), has(AuthMethod::Http));
+    let has_jwt = has(AuthMethod::Jwt);
+    let has_http = has(AuthMethod::Http);
     let has_file = has(AuthMethod::Password) || has(AuthMethod::Scram) || !(has_jwt || has_http);
     let tenant = listener.tenant.as_deref();
     let tenant_key = tenant.map_or_else(String::new, |name| format!("`tenant = {name:?}` and "));
@@ -455,7 +461,8 @@ fn check_credentials(
 }
 
 fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &mut Diagnostics) {
-    let (section, addresses) = (&instance.section, &instance.caps.addresses);
+    let section = &instance.section;
+    let addresses = &instance.caps.addresses;
     let lacks_client_ca = match &listener.tls {
         Some(tls) => tls.client_ca_file.is_none(),
         None => !section.has("tls"),
@@ -464,7 +471,8 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
     let admits_all =
         |method: &&AuthMethod| [AuthMethod::Anonymous, AuthMethod::UnixPeer].contains(method);
     for (index, method) in listener.auth.iter().enumerate() {
-        let (location, earlier) = (section.item("auth", index), &listener.auth[..index]);
+        let location = section.item("auth", index);
+        let earlier = &listener.auth[..index];
         let name = json!(method);
         if earlier.contains(method) {
             report!(out, error "E010" at location,

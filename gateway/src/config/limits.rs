@@ -52,7 +52,8 @@ pub(super) fn read(
     out: &mut Diagnostics,
 ) -> (Limits, Option<MemoryLimits>) {
     let section = root.section("limits");
-    let (mut reader, errors) = (section.reader(), out.error_count());
+    let mut reader = section.reader();
+    let errors = out.error_count();
     let mut limits: Limits = reader.read(out).unwrap_or_default();
     let memory: MemoryTable = reader.read(out).unwrap_or_default();
     reader.finish(out);
@@ -128,7 +129,8 @@ pub struct Tenant {
 
 pub(super) fn tenants(root: &Section, out: &mut Diagnostics) -> Vec<Tenant> {
     // Without any `[[tenant]]`, a tenant is only a label that needs no definition.
-    let (sections, known) = (root.sections("tenant"), names(root, "tenant"));
+    let sections = root.sections("tenant");
+    let known = names(root, "tenant");
     if sections.is_empty() {
         return Vec::new();
     }
@@ -180,7 +182,8 @@ pub(super) fn apply_session_limits(
         let Some(max) = tenant.max_sessions.map(Count::get) else {
             continue;
         };
-        let (mut reserved, mut defaults) = (0, Vec::new());
+        let mut reserved = 0;
+        let mut defaults = Vec::new();
         for (listener, default) in &mut listeners {
             match listener.max_sessions {
                 _ if listener.tenant.as_deref() != Some(&tenant.name) => {}
@@ -236,7 +239,8 @@ pub(super) fn apply_message_size_limits(
         let default = Size::new(needed.max(general));
         let limit = listener.max_message_bytes.get_or_insert(default).as_u64();
         if let Some(route) = largest.filter(|_| limit < needed) {
-            let (limit, needed) = (format_size(limit), format_size(needed));
+            let limit = format_size(limit);
+            let needed = format_size(needed);
             report!(out, warning "W015" at location,
                 "route `{}` allows messages of {needed}, but this listener only {limit}", route.name;
                 help: "set `max_message_bytes = \"{needed}\"`");
@@ -260,7 +264,8 @@ pub fn check_series(config: &Config, out: &mut Diagnostics) {
 
 /// Checks the worst-case memory use against the machine's memory.
 pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
-    let (root, settings) = (&config.loaded.root, &config.settings);
+    let root = &config.loaded.root;
+    let settings = &config.settings;
     let is_checked = !config.loaded.input.allow_overcommit;
     let Some(memory) = settings.machine_memory.filter(|_| is_checked) else {
         return;
@@ -320,6 +325,7 @@ pub fn summary(config: &Config) -> String {
         0 => String::new(),
         bytes => format!("{} for sessions and ", rounded_size(bytes)),
     };
-    let (counts, routes) = (counts.join(", "), rounded_size(routes));
+    let counts = counts.join(", ");
+    let routes = rounded_size(routes);
     format!("{counts}; at most {sessions}{routes} for route buffers")
 }

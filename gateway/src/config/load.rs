@@ -446,7 +446,8 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     // If part of the configuration could not be read, that part may set these keys. Do not fall
     // back to defaults then.
     let is_known = |key| !out.has_errors() || root.has(key);
-    let (is_data_dir_known, is_bind_known) = (is_known("gateway.data_dir"), is_known("admin.bind"));
+    let is_data_dir_known = is_known("gateway.data_dir");
+    let is_bind_known = is_known("admin.bind");
     let gateway = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
     let section = root.section("admin");
     let admin = admin::read(&root, &gateway.data_dir, &mut Diagnostics::default());

@@ -148,9 +148,11 @@ pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyDoc> {
     for table in tables(adapters) {
         let protocol = table.adapter_label("", ": ");
         for key in flatten(&table.schema, &format!("{}.", table.path)) {
-            let (meaning, value) = (schema::description(key.schema), value_type(key.schema));
+            let meaning = schema::description(key.schema);
+            let value = value_type(key.schema);
             let default = key.default().map(|value| format!(" Default: {value}."));
-            let (path, default) = (key.path, default.unwrap_or_default());
+            let path = key.path;
+            let default = default.unwrap_or_default();
             let description =
                 format!("{protocol}{meaning} Value: {value}.{default}").replace('`', "");
             docs.push(KeyDoc { path, description });

@@ -164,7 +164,8 @@ impl Settings {
     /// Returns the keys that differ in `newer`, sorted by path.
     #[must_use]
     pub fn changes(&self, newer: &Self) -> Vec<Change> {
-        let (before, after) = (self.by_path(), newer.by_path());
+        let before = self.by_path();
+        let after = newer.by_path();
         let mut latest = before.clone();
         latest.extend(&after);
         let change = |(path, latest): (&str, &Setting)| {
@@ -220,7 +221,9 @@ pub fn needs_restart(running: &Settings, changes: &[Change]) -> Diagnostics {
         (value == name).then_some(name)
     }));
     for change in changes {
-        let (path, before, after) = (&change.path, &change.before, &change.after);
+        let path = &change.path;
+        let before = &change.before;
+        let after = &change.after;
         let matches_path =
             |key: &&str| path == key || (key.ends_with('.') && path.starts_with(key));
         let has_items =

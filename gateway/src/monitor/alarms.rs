@@ -346,7 +346,8 @@ mod tests {
 
     #[test]
     fn incident_alarm_lasts_ten_minutes() {
-        let (mut alarms, start) = (Alarms::default(), Instant::now());
+        let mut alarms = Alarms::default();
+        let start = Instant::now();
         for (count, minutes, expected) in [(0, 0, 0), (3, 1, 1), (3, 10, 1), (3, 11, 0), (4, 12, 1)]
         {
             let incident = Incident {

@@ -75,7 +75,9 @@ impl BanRecord {
 /// of those that have ended.
 fn keep_latest(records: &mut Vec<BanRecord>) {
     records.sort_by(|left, right| right.cmp(left));
-    let (mut seen, mut removed, mut expired) = (HashSet::new(), 0, 0);
+    let mut seen = HashSet::new();
+    let mut removed = 0;
+    let mut expired = 0;
     records.retain(|record| seen.insert(record.info.clients.clone()));
     records.retain(|record| {
         let count = match record.info.until {
@@ -99,7 +101,8 @@ pub(crate) fn merge_ban_rows(current: &[u8], backup: &[u8]) -> (Vec<u8>, Vec<Str
         let active = parse_row(row).into_iter().filter(BanRecord::is_active);
         BTreeMap::from_iter(active.map(|record| (record.info.clients.clone(), record)))
     };
-    let (current, mut restored) = (parse(current), parse(backup));
+    let current = parse(current);
+    let mut restored = parse(backup);
     restored.retain(|clients, _| !current.contains_key(clients));
     let all = Vec::from_iter(current.values().chain(restored.values()));
     let row = serde_json::to_vec(&all).expect("the list has no maps");
@@ -207,10 +210,8 @@ impl BanList {
         duration: Option<Duration>,
         reason: Option<String>,
     ) -> Result<BanInfo, BanError> {
-        let (clients, now) = (
-            clients.to_string(),
-            UNIX_EPOCH.elapsed().unwrap_or_default(),
-        );
+        let clients = clients.to_string();
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let others = self.list().into_iter().filter(|ban| ban.clients != clients);
         if others.count() >= MAX_BANS {
             return Err(BanError::Full);
@@ -283,10 +284,8 @@ mod tests {
 
     #[tokio::test]
     async fn expired_bans_do_not_bring_back_a_removed_one() {
-        let (bans, ann) = (
-            BanList::default(),
-            "user:ann".parse::<ClientSelector>().unwrap(),
-        );
+        let bans = BanList::default();
+        let ann = "user:ann".parse::<ClientSelector>().unwrap();
         bans.add(ann.clone(), None, None).await.unwrap();
         let stale = bans.records.borrow().clone();
         bans.remove(&ann).await.unwrap();

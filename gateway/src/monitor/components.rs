@@ -122,7 +122,8 @@ impl GatewayState {
     /// Returns the status of each broker, in file order.
     #[must_use]
     pub fn brokers(&self) -> Vec<BrokerSnapshot> {
-        let (components, configured) = (self.components(), self.active_config.load());
+        let components = self.components();
+        let configured = self.active_config.load();
         let is_required = |name: &str| {
             configured
                 .config

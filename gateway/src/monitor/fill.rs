@@ -96,7 +96,8 @@ impl FillLevel {
 impl fmt::Display for FillLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [bytes, max] = [self.bytes, self.max_bytes].map(approximate_size);
-        let (percent, limit) = (self.fill_ratio * 100.0, &self.limit);
+        let percent = self.fill_ratio * 100.0;
+        let limit = &self.limit;
         let size = format!("{bytes} of {max}; limited by `{limit}`");
         write!(f, "{percent:.0}% full ({size})")?;
         match self.full_in_seconds {
@@ -206,8 +207,10 @@ impl GatewayState {
                 }
             }
             if let Some((count @ 1.., bytes)) = route.dead_letters().map(|queue| queue.size()) {
-                let (name, max) = (route.name().as_str(), route.config().dead_letter_bounds);
-                let (count, max_count) = (count as u64, max.max_messages as u64);
+                let name = route.name().as_str();
+                let max = route.config().dead_letter_bounds;
+                let count = count as u64;
+                let max_count = max.max_messages as u64;
                 let limit = "dead_letter.max_bytes";
                 let level = FillLevel::new("dead_letters", name, limit, bytes, max.max_bytes);
                 levels.push(level.with_limit("dead_letter.max_messages", count, max_count));
@@ -226,7 +229,8 @@ impl GatewayState {
 
     /// Updates the trends, and returns an alarm for each level that is nearly full.
     pub(super) fn sample_fill_levels(&self, now: Instant) -> Vec<Alarm> {
-        let (levels, mut alarms) = (self.fill_levels(), Vec::new());
+        let levels = self.fill_levels();
+        let mut alarms = Vec::new();
         let mut trends = self.monitor.fill_trends.lock();
         let mut previous = std::mem::take(&mut *trends);
         for mut level in levels {

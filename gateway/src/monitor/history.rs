@@ -250,7 +250,8 @@ mod tests {
     /// with them.
     #[tokio::test(start_paused = true)]
     async fn each_range_keeps_a_bounded_number_of_points() {
-        let (engine, start) = (Engine::new("up".into(), None), Instant::now());
+        let engine = Engine::new("up".into(), None);
+        let start = Instant::now();
         let mut history = TrafficHistory::new(engine.counters(), start);
         let mut now = start;
         for _ in 0..1000 {

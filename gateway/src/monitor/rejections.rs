@@ -163,7 +163,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn identical_rejections_share_an_entry_per_minute() {
-        let (log, now) = (RejectionLog::default(), Instant::now());
+        let log = RejectionLog::default();
+        let now = Instant::now();
         assert!(log.record(&rejection("a"), now).is_some());
         assert!(log.record(&rejection("b"), now).is_some());
         assert!(
@@ -182,7 +183,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_logins_of_different_users_have_their_own_entries() {
-        let (log, now) = (RejectionLog::default(), Instant::now());
+        let log = RejectionLog::default();
+        let now = Instant::now();
         for user in ["ann", "bob"] {
             let user = Some(user.to_owned());
             let failed = Rejection {
@@ -195,7 +197,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn flood_displaces_only_the_entries_of_its_own_listener() {
-        let (log, now) = (RejectionLog::default(), Instant::now());
+        let log = RejectionLog::default();
+        let now = Instant::now();
         log.record(&Rejection::new("quiet", RefusedOp::Connect, "limit"), now);
         for number in 0..MAX_ENTRIES + 5 {
             log.record(&rejection(&number.to_string()), now);

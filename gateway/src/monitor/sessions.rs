@@ -106,10 +106,8 @@ impl GatewayState {
     pub fn sessions(&self) -> Vec<SessionInfo> {
         let mut sessions = Vec::new();
         for component in self.components().iter() {
-            let (base, protocol) = (
-                self.session_base(&component.adapter),
-                component.adapter.protocol,
-            );
+            let base = self.session_base(&component.adapter);
+            let protocol = component.adapter.protocol;
             let component_sessions = component.handle.sessions().into_iter();
             sessions.extend(
                 component_sessions.map(|session| SessionInfo::new(base, protocol, session)),

@@ -111,7 +111,8 @@ impl MatchWatch {
     }
 
     fn compare(&mut self, config: &RouteConfig, topics: &[&str]) {
-        let (source, patterns) = (&config.source, patterns(config));
+        let source = &config.source;
+        let patterns = patterns(config);
         let has_filters = !(source.filters.is_empty() && source.prefixes.is_empty());
         for &topic in topics {
             let distance = |pattern: &&str| match source.prefixes.is_empty() {
@@ -136,7 +137,8 @@ impl MatchWatch {
 
 /// Explains why a route that filters at a broker has no similar topics, and how to find them.
 fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
-    let (from, source) = (config.from.as_ref()?, &config.source);
+    let from = config.from.as_ref()?;
+    let source = &config.source;
     let mut filters = source.filters.iter().chain(&source.prefixes);
     let is_narrow = filters.any(|filter| patterns(config).contains(&filter.as_str()));
     if from.adapter.role != RoleKind::Broker || !is_narrow {
@@ -161,7 +163,8 @@ fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
 
 /// Returns a shell command that subscribes to all topics at the first of the comma-separated `urls`.
 fn subscribe_command(from: &AnyEnd, syntax: &TopicSyntax, urls: &str) -> Option<String> {
-    let (setup, url) = (from.adapter.setup?, urls.split(',').next()?);
+    let setup = from.adapter.setup?;
+    let url = urls.split(',').next()?;
     let (scheme, authority) = url.split_once("://")?;
     let scheme = setup.schemes.iter().find(|known| known.written == scheme)?;
     let (host, port) = authority.rsplit_once(':')?;
@@ -204,7 +207,8 @@ fn patterns(config: &RouteConfig) -> Vec<&str> {
 /// Returns the number of edits after which the first levels of `topic` would match `filter`, if that
 /// is few for the filter's length. Case and leading separators are ignored.
 fn edit_distance(syntax: &TopicSyntax, filter: &str, topic: &str) -> Option<usize> {
-    let ([one, rest], separator) = (syntax.wildcards(), syntax.separator().to_string());
+    let [one, rest] = syntax.wildcards();
+    let separator = syntax.separator().to_string();
     let [filter, topic] = [filter, topic].map(|name| name.trim_start_matches(&*separator));
     let expected = Vec::from_iter(syntax.split(filter).filter(|level| Some(*level) != rest));
     let mut levels = Vec::from_iter(syntax.split(topic).take(expected.len() + 2));

@@ -79,7 +79,8 @@ fn digest(path: &Path) -> Option<[u8; 32]> {
         return Some(Sha256::digest(&*bytes).into());
     }
     let mut file = open_regular(path).ok()?.take(MAX_FILE_BYTES);
-    let (mut hasher, mut buffer) = (Sha256::new(), vec![0; 64 * 1024]);
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; 64 * 1024];
     loop {
         match file.read(&mut buffer).ok()? {
             0 => return Some(hasher.finalize().into()),

@@ -103,8 +103,10 @@ impl DataDir {
         let read = |name| std::fs::read(Path::new("/proc/sys/kernel").join(name)).ok();
         let file = self.lock.metadata().ok()?;
         // Clones of a running virtual machine have the same boot ID, so add the host name.
-        let (boot, host) = (read("random/boot_id")?, read("hostname")?);
-        let (device, inode) = (file.dev().to_be_bytes(), file.ino().to_be_bytes());
+        let boot = read("random/boot_id")?;
+        let host = read("hostname")?;
+        let device = file.dev().to_be_bytes();
+        let inode = file.ino().to_be_bytes();
         let hash = weida_bridge::store::key_hash(&[&boot, &host, &device, &inode]);
         hash.first_chunk().copied().map(u64::from_be_bytes)
     }

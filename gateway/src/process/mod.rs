@@ -294,16 +294,20 @@ pub(crate) async fn serve(
         mut signals,
         stop,
     } = startup;
-    let (state, tracer, failed) = (&resources.state, &resources.tracer, &resources.failed);
+    let state = &resources.state;
+    let tracer = &resources.tracer;
+    let failed = &resources.failed;
     let scope = || TaskScope::new(&CancellationToken::new(), SPAN_FLUSH_TIMEOUT);
-    let (mut exporter, mut memory_watch) = (scope(), scope());
+    let mut exporter = scope();
+    let mut memory_watch = scope();
     let name = Arc::clone(&config.settings.name);
     exporter.spawn(Arc::clone(tracer).export(name, exporter.token().clone()));
     let memory = config
         .memory
         .map(|limits| Arc::new(ArcSwap::from_pointee(limits)));
     if let Some(limits) = memory.clone() {
-        let (pressure, stop) = (resources.pressure.clone(), memory_watch.token().clone());
+        let pressure = resources.pressure.clone();
+        let stop = memory_watch.token().clone();
         memory_watch.spawn(memory::watch(limits, Arc::clone(state), pressure, stop));
     }
     let mut gateway = Gateway {
@@ -323,7 +327,8 @@ pub(crate) async fn serve(
         failed: failed.clone(),
         failure: None,
     };
-    let (mut ready, address) = (Some(ready), admin.address());
+    let mut ready = Some(ready);
+    let address = admin.address();
     let mut announce = |gateway: &Gateway| {
         if let Some(ready) = ready.take() {
             ready(announce_ready(gateway, address));
@@ -374,7 +379,8 @@ fn create_resources(
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
     let identity = identity::load_or_create(settings).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let (data_dir, first) = (&config.gateway.data_dir, previous.unwrap_or(fingerprint));
+    let data_dir = &config.gateway.data_dir;
+    let first = previous.unwrap_or(fingerprint);
     let id = identity::gateway_id(data_dir, first, previous.is_none()).map_err(storage_failure)?;
 
     let state = GatewayState::new(Arc::clone(&config.settings.name), fingerprint, metrics);
@@ -392,7 +398,8 @@ fn create_resources(
     state.configure(config);
     state.reloads().set_initial(Arc::clone(&config.loaded));
     state.tick();
-    let (tracer, pressure) = (Arc::<Tracer>::default(), Pressure::default());
+    let tracer = Arc::<Tracer>::default();
+    let pressure = Pressure::default();
     tracer.configure(config.telemetry.otlp.as_ref());
     state.set_tracer(Arc::clone(&tracer));
     state.set_pressure(pressure.clone());
@@ -407,10 +414,12 @@ fn create_resources(
 }
 
 fn announce_ready(gateway: &Gateway, admin: SocketAddr) -> Started {
-    let (state, manager) = (&gateway.state, &gateway.manager);
+    let state = &gateway.state;
+    let manager = &gateway.manager;
     state.set_started();
     state.record_lifecycle("start");
-    let (fingerprint, listeners) = (state.fingerprint(), state.bound_addresses());
+    let fingerprint = state.fingerprint();
+    let listeners = state.bound_addresses();
     info!(
         code = "LIF001",
         version = env!("CARGO_PKG_VERSION"),

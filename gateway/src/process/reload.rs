@@ -107,7 +107,8 @@ impl Preparer {
             },
         };
         // The watched files are read again, and the gateway's key never is.
-        let (snapshot, identity) = (FileSnapshot::default(), &active.settings.identity);
+        let snapshot = FileSnapshot::default();
+        let identity = &active.settings.identity;
         snapshot.copy_from(&config.loaded.snapshot, |path| {
             trigger == Trigger::Request || !self.files.contains(path)
         });
@@ -147,7 +148,8 @@ impl Preparer {
         }
         // A takeover, or a restart after a lost lease, builds the components from these files.
         if trigger == Trigger::Timer && config.is_in_cluster() && files != self.files {
-            let (input, texts) = (&config.loaded.input, config.loaded.files.clone());
+            let input = &config.loaded.input;
+            let texts = config.loaded.files.clone();
             load_files(input, texts, &snapshot, Diagnostics::default())
                 .map_err(|diagnostics| diagnostics.entries().to_vec())?;
         }

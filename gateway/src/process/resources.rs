@@ -68,7 +68,8 @@ impl Resources {
         };
         let source_states = cx.process.shared::<SourceStates>();
         let mut topology = Topology::new(&config, cx);
-        let (planner, planned) = (topology.planner(), Arc::clone(&config));
+        let planner = topology.planner();
+        let planned = Arc::clone(&config);
         let prepared = spawn_blocking(move || planned.with_files(|| planner.prepare(&planned)));
         let mut prepared = prepared.await.map_err(fatal)??;
         let mut stored_addresses = BrokerAddresses::new();

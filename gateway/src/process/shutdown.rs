@@ -22,7 +22,8 @@ pub(super) async fn run(
     request: ShutdownRequest,
     signals: &mut Signals,
 ) -> DrainReport {
-    let (state, abort) = (Arc::clone(&gateway.state), gateway.abort.clone());
+    let state = Arc::clone(&gateway.state);
+    let abort = gateway.abort.clone();
     let requested_timeout = match request {
         ShutdownRequest::Drain(requested_timeout) => requested_timeout,
         ShutdownRequest::Quit => {

@@ -139,7 +139,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn first_increase_is_logged_at_once_and_the_next_after_a_minute() {
-        let (mut logged, start) = (LoggedCount::default(), Instant::now());
+        let mut logged = LoggedCount::default();
+        let start = Instant::now();
         assert_eq!(logged.increase(0, start), None);
         assert_eq!(logged.increase(3, start), Some(3));
         assert_eq!(logged.increase(5, start + LOG_INTERVAL / 2), None);

@@ -140,7 +140,8 @@ impl RouteShared {
             let moves = close_routes.run_until_cancelled(self.run_moves(storage));
             tokio::join!(self.run_replays(storage), moves);
         };
-        let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
+        let engine = self.engine.clone();
+        let maintenance = stop.run_until_cancelled(maintenance);
         let run = async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance) };
         self.released.run_until_cancelled(Box::pin(run)).await;
     }
@@ -298,7 +299,8 @@ impl RouteHandle {
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
     ) {
-        let (shared, config) = (&self.shared, &self.config);
+        let shared = &self.shared;
+        let config = &self.config;
         let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);

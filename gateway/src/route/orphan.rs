@@ -63,7 +63,8 @@ impl Orphan {
 
     /// Deletes all messages, and returns how many there were.
     pub(crate) async fn discard(self) -> usize {
-        let (mut from, mut discarded) = (0, 0);
+        let mut from = 0;
+        let mut discarded = 0;
         while let Some(page) = self.next_page(&mut from).await {
             discarded += page.len();
             self.remove(&page).await;

@@ -312,7 +312,8 @@ impl RouteRegistry {
 
 /// Gives a removed route time to deliver its messages, and then closes it.
 async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
-    let (engine, ends) = (route.engine(), route.ends());
+    let engine = route.engine();
+    let ends = route.ends();
     engine.release_held();
     if timeout(drain_timeout, engine.finished()).await.is_ok() {
         info!(code = "RTE011", route = %route.name(), "removed route has no messages left");

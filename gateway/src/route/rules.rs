@@ -187,7 +187,8 @@ impl RouteRules {
 
     fn set_sample(&self, envelope: &mut Envelope, value: Option<&[u8]>) {
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
-        let (topic, name) = (envelope.topic.as_str(), name.unwrap_or_default());
+        let topic = envelope.topic.as_str();
+        let name = name.unwrap_or_default();
         let key = envelope.ordering_key.as_deref().unwrap_or_default();
         // A message that may be lost does not stand in for one that may not.
         let class = [u8::from(envelope.at_most_once)];
@@ -224,7 +225,8 @@ impl RouteRules {
     }
 
     fn check_limits(&self, envelope: &Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
-        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = self.route.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; `max_message_bytes` is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason.into()));

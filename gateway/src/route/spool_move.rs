@@ -103,7 +103,8 @@ impl RouteShared {
         orphan: &Orphan,
         lock: &SpoolLock,
     ) -> Result<(), MoveError> {
-        let (old, old_storage) = (&orphan.route, orphan.storage());
+        let old = &orphan.route;
+        let old_storage = orphan.storage();
         timeout(UNLOAD_TIMEOUT, old.engine.lock_spool().unload()).await?;
         let count = old_storage.spool_extent().await?.messages;
         if count == 0 {
@@ -112,13 +113,15 @@ impl RouteShared {
         storage.moves().save().await?;
         timeout(UNLOAD_TIMEOUT, lock.unload()).await?;
         let mut top = make_room(storage, lock, count).await?;
-        let (filter, mut unread) = (self.engine.filter(), u64::MAX);
+        let filter = self.engine.filter();
+        let mut unread = u64::MAX;
         while let Some(page) = old_storage.read_spool_backward(&mut unread).await? {
             // If the old route is back, it keeps the rest.
             if !old.is_stopped() {
                 break;
             }
-            let (mut rows, mut old_bytes) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut old_bytes = 0;
             for (number, row) in page {
                 let bytes = row.spooled_bytes() as u64;
                 let Some(mut envelope) = storage.envelope(row).map(|read| read.into_original())
@@ -166,7 +169,8 @@ async fn make_room(
     if own.messages == 0 || own.range.start >= count {
         return Ok(own.range.start.max(count));
     }
-    let (mut top, mut unread) = (own.range.end + count, own.range.end);
+    let mut top = own.range.end + count;
+    let mut unread = own.range.end;
     let renumbered = SpoolContents {
         range: own.range.start..top,
         ..SpoolContents::default()

@@ -135,7 +135,8 @@ impl TestRoute {
         let loaded = load_text(&input, text);
         let config = loaded.unwrap().0.routes.remove(0);
         let handle = RouteHandle::detached(config, GatewayId([1; 8]), Some(persistence));
-        let (mut task, never) = (JoinSet::new(), CancellationToken::new());
+        let mut task = JoinSet::new();
+        let never = CancellationToken::new();
         task.spawn(Arc::clone(handle.shared()).run(never.clone(), never));
         Self {
             source: handle.ends().source(),
@@ -148,7 +149,8 @@ impl TestRoute {
     /// Sends messages of 1,000 equal bytes, and returns how many are still unacknowledged.
     async fn send(&mut self, topic: &str, numbers: impl IntoIterator<Item = u8>) -> usize {
         for number in numbers {
-            let (topic, payload) = (Topic::new(&WEIDA, topic), vec![number; 1000].into());
+            let topic = Topic::new(&WEIDA, topic);
+            let payload = vec![number; 1000].into();
             let mut envelope = Envelope::new(topic, payload, Instant::now());
             envelope.redeliverable = true;
             self.source.push(Some(number.into()), envelope);
@@ -166,7 +168,8 @@ impl TestRoute {
     /// Connects the sink, and completes every message with `outcome` until no more arrive.
     async fn complete_all(&mut self, outcome: Outcome) -> Vec<u8> {
         self.sink.set_state(ConnectionState::Connected);
-        let (mut batch, mut all) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut all = Vec::new();
         while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
             .await
             .is_ok()

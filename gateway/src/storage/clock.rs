@@ -75,7 +75,8 @@ mod tests {
         let tracking = timeout(Duration::from_secs(3600), track(&store, clock));
         tracking.await.unwrap_err();
 
-        let (restarted, now) = (load(&store).await.unwrap(), Instant::now());
+        let restarted = load(&store).await.unwrap();
+        let now = Instant::now();
         assert!(restarted.millis(now).abs_diff(clock.millis(now)) < 60_000);
     }
 }

@@ -89,7 +89,8 @@ pub struct StoredDeadLetter {
 
 impl DeadLetterIndex {
     pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
-        let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
+        let message = &row.message;
+        let causes = [DropCause::TooLarge, DropCause::BadPayload];
         let subscription = message.headers.get(SUBSCRIPTION_HEADER);
         let overflowed = subscription.filter(|_| row.cause == DropCause::StoreFull.as_str());
         // A message that reached an expression or the destination was read, and may be empty.
@@ -155,7 +156,8 @@ impl DeadLetterIndex {
         new: DeadLetterUsage,
         bounds: &DeadLetterBounds,
     ) -> Option<Vec<(u64, DeadLetterUsage)>> {
-        let (mut evicted, is_overflow) = (Vec::new(), new.overflow_of.is_some());
+        let mut evicted = Vec::new();
+        let is_overflow = new.overflow_of.is_some();
         while let (count @ 1.., bytes) = self.size_of(is_overflow) {
             let too_many = count >= bounds.max_messages;
             if !too_many && bytes + new.bytes <= bounds.max_bytes {
@@ -295,7 +297,8 @@ impl DeadLetterQueue {
     ) -> Result<(), StoreUnavailable> {
         let (number, evicted) = {
             let mut index = self.index.lock();
-            let (number, usage) = (index.next_number, index.usage(row));
+            let number = index.next_number;
+            let usage = index.usage(row);
             let evicted = index.evict_for(usage, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);

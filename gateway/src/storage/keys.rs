@@ -81,7 +81,8 @@ mod tests {
     fn keys_are_ordered_by_number() {
         let route = route_hash("in");
         for table in [Table::Spool, Table::DeadLetter] {
-            let (low, high) = (table.key(route, 255), table.key(route, 256));
+            let low = table.key(route, 255);
+            let high = table.key(route, 256);
             assert!(low < high && table.range(route, 0, 256).contains(&low));
             assert!(!table.range(route, 0, 256).contains(&high));
             assert_eq!(table.parse(&high), Some((route, 256)));

@@ -153,10 +153,8 @@ impl Persistence {
 
     /// Assigns a route and its stored data to a tenant's quota.
     pub(crate) fn set_tenant(&self, route: &RouteId, tenant: Option<&Arc<str>>) {
-        let (key, quota) = (
-            route_hash(route.as_str()),
-            tenant.and_then(|name| self.quotas.get(name)),
-        );
+        let key = route_hash(route.as_str());
+        let quota = tenant.and_then(|name| self.quotas.get(name));
         let mut routes = self.routes.lock();
         let previous = routes.quotas.get(&key);
         if previous.map(Arc::as_ptr) == quota.map(Arc::as_ptr) {
@@ -253,7 +251,8 @@ impl Persistence {
             Arc::strong_count(value) > 1
         }
         let routes = &mut *self.routes.lock();
-        let (spools, dead_letters) = (&mut routes.spools, &mut routes.dead_letters);
+        let spools = &mut routes.spools;
+        let dead_letters = &mut routes.dead_letters;
         spools.retain(|_, spool| is_shared(spool) || spool.stored_bytes() > 0);
         dead_letters.retain(|_, queue| is_shared(queue) || queue.size().0 > 0);
         for (key, _) in routes.stores.extract_if(|_, store| !is_shared(store)) {
@@ -292,8 +291,8 @@ impl Persistence {
     /// Logs the stored messages of each route that is not running. They stay in the store.
     pub fn log_orphans(&self, disabled: &[crate::config::RouteConfig]) {
         for recovered in self.routes.lock().recovered.values() {
-            let (messages, dead_letter_count) =
-                (recovered.spool.messages, recovered.dead_letters.rows.len());
+            let messages = recovered.spool.messages;
+            let dead_letter_count = recovered.dead_letters.rows.len();
             let is_disabled = disabled
                 .iter()
                 .any(|config| config.route.id.as_str() == recovered.route);
@@ -334,7 +333,8 @@ struct TableScanner<'a> {
 impl TableScanner<'_> {
     /// Finds the spools of all routes.
     async fn spools(&mut self) -> Result<HashMap<RouteHash, RecoveredRoute>, StoreError> {
-        let (mut routes, mut range) = (HashMap::new(), Table::Spool.all());
+        let mut routes = HashMap::new();
+        let mut range = Table::Spool.all();
         while let Some((key, _)) = self.store.scan(range.clone(), 1).await?.pop() {
             let Some((route, first)) = Table::Spool.parse(&key) else {
                 range = range.after(&key);
@@ -351,7 +351,8 @@ impl TableScanner<'_> {
     async fn spool(&mut self, route: RouteHash, first: u64) -> Result<RecoveredRoute, StoreError> {
         let range = Table::Spool.range(route, first, u64::MAX);
         let mut recovered = RecoveredRoute::default();
-        let (mut sampled, mut overhead) = (0u64, 0u64);
+        let mut sampled = 0u64;
+        let mut overhead = 0u64;
         let visit = |_, _, row: Option<(MessageRow<'_>, usize)>| {
             let Some((row, size)) = row else { return };
             sampled += 1;
@@ -387,7 +388,8 @@ impl TableScanner<'_> {
                 break;
             };
             range = range.after(last);
-            let (mut batch, mut unreadable) = (Batch::new(), Vec::new());
+            let mut batch = Batch::new();
+            let mut unreadable = Vec::new();
             for (key, value) in rows {
                 max_bytes = max_bytes.saturating_sub(value.len());
                 match (table.parse(&key), decode_row(&key, &value)) {

@@ -62,7 +62,8 @@ impl QueueStorage for QueueStore {
     fn index(&self, from: u64) -> BoxFuture<'_, Result<Vec<SpooledMessage>, StoreError>> {
         Box::pin(async move {
             let page = self.spool.read_spool_page(from, PAGE_ROWS, PAGE_BYTES);
-            let (page, now) = (page.await?, Instant::now());
+            let page = page.await?;
+            let now = Instant::now();
             let now_millis = self.spool.clock().millis(now);
             let messages = page.into_iter().map(|(seq, row)| {
                 // `StoreClock::instant` would limit the age to the time since the start.

@@ -121,7 +121,8 @@ impl RouteStorage {
             arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),
             ..Envelope::clone(&dead_letter.envelope)
         };
-        let (mut source, mut acks) = (route.source(), Vec::new());
+        let mut source = route.source();
+        let mut acks = Vec::new();
         source.push(Some(0), envelope);
         while source.outstanding() > 0 {
             source.acks(&mut acks).await;

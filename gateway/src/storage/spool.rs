@@ -103,7 +103,8 @@ impl Spool {
         max_bytes: usize,
     ) -> Result<SpoolPage, StoreError> {
         let mut range = Table::Spool.range(self.store.hash, from, u64::MAX);
-        let (mut page, mut bytes) = (SpoolPage::new(), 0);
+        let mut page = SpoolPage::new();
+        let mut bytes = 0;
         loop {
             let rows = self.store.scan(range.clone(), SCAN_ROWS).await?;
             let Some((last, _)) = rows.last() else {
@@ -153,7 +154,8 @@ impl RouteStorage {
         &self,
         end: &mut u64,
     ) -> Result<Option<SpoolPage>, StoreError> {
-        let (store, mut span) = (&self.store, MOVE_ROWS);
+        let store = &self.store;
+        let mut span = MOVE_ROWS;
         let rows = loop {
             let range = Table::Spool.range(store.hash, end.saturating_sub(span), *end);
             let summary = store.summarize(range.clone()).await?;

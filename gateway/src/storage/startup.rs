@@ -26,7 +26,8 @@ pub(crate) async fn open(
     settings: &StoreSettings,
     metrics: &MetricsScope,
 ) -> Result<Arc<dyn Store>, OpenError> {
-    let (owned, metrics) = (settings.clone(), metrics.clone());
+    let owned = settings.clone();
+    let metrics = metrics.clone();
     let opened = spawn_blocking(move || log::open(&owned, &metrics)).await;
     opened.unwrap_or_else(|panic| Err(log::open_error(settings, StoreError::Io(panic.into()))))
 }

@@ -86,14 +86,17 @@ impl AuditLog {
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
         let (lines, queue) = sync_channel::<Line>(QUEUE_LINES);
         let (done_tx, done) = sync_channel(1);
-        let (written, lost) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let written = Arc::<AtomicU64>::default();
+        let lost = Arc::<AtomicU64>::default();
         let mut chain = match &settings.to {
             AuditDestination::File(path) => ChainWriter::open(path, settings)?,
             AuditDestination::Stderr => ChainWriter::stderr(),
         };
-        let (written_count, lost_count) = (Arc::clone(&written), Arc::clone(&lost));
+        let written_count = Arc::clone(&written);
+        let lost_count = Arc::clone(&lost);
         let queued = Arc::<AtomicUsize>::default();
-        let (queued_count, writer_settings) = (Arc::clone(&queued), settings.clone());
+        let queued_count = Arc::clone(&queued);
+        let writer_settings = settings.clone();
         std::thread::Builder::new()
             .name("audit".into())
             .spawn(move || {

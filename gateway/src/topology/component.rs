@@ -73,7 +73,8 @@ impl RunningComponent {
         failed: CancellationToken,
     ) {
         self.lifetime.stop = scope.token().child_token();
-        let (lifetime, name) = (self.lifetime.clone(), self.spec.name().to_owned());
+        let lifetime = self.lifetime.clone();
+        let name = self.spec.name().to_owned();
         let ended = lifetime.ended.clone().drop_guard();
         let run = async move {
             let _ended = ended;
@@ -130,7 +131,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn successor_stops_a_predecessor_that_is_still_draining() {
-        let (lifetime, start) = (TaskLifetime::default(), Instant::now());
+        let lifetime = TaskLifetime::default();
+        let start = Instant::now();
         let predecessor = async {
             lifetime.stop.cancelled().await;
             lifetime.ended.cancel();

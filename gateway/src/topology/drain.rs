@@ -104,7 +104,8 @@ impl Topology {
 impl Shutdown {
     /// Stops everything within `timeout`. Cancelling `abort` moves the deadline to now.
     pub(crate) async fn run(self, timeout: Duration, abort: &CancellationToken) -> DrainReport {
-        let (state, phases) = (self.state, self.phases);
+        let state = self.state;
+        let phases = self.phases;
         let start = Instant::now();
         let deadline = start + timeout;
         if !state.is_draining() {

@@ -29,7 +29,8 @@ pub(crate) fn correct(
                 Change::Delete(_) => true,
             }
     };
-    let (mut corrected, mut at) = (0, offset);
+    let mut corrected = 0;
+    let mut at = offset;
     loop {
         let rest = &mut data[(at - offset) as usize..];
         if let Some(record) = Record::decode(segment, at, rest) {

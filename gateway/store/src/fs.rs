@@ -138,7 +138,8 @@ impl Directory {
     fn read_file(&self, file: &std::fs::File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
         let len = len.min(file.metadata()?.len().saturating_sub(offset));
         let mut data = vec![0; usize::try_from(len).map_err(io::Error::other)?];
-        let (mut filled, mut step) = (0, usize::MAX);
+        let mut filled = 0;
+        let mut step = usize::MAX;
         while filled < data.len() {
             let end = filled.saturating_add(step).min(data.len());
             match file.read_at(&mut data[filled..end], offset + filled as u64) {

@@ -93,7 +93,8 @@ fn rank(first: &[u8], rows: u64, key: &[u8]) -> u64 {
     let Some((number, rest)) = parts else {
         return if first < key { rows } else { 0 };
     };
-    let (mut low, mut high) = (0, rows);
+    let mut low = 0;
+    let mut high = rows;
     while low < high {
         let middle = low.midpoint(high);
         match (number + middle).to_be_bytes()[..] < *rest {
@@ -278,7 +279,8 @@ impl Index {
         };
         let below = rank(first, run.rows, key);
         if below < run.rows {
-            let (rest_key, rest) = (nth_key(first, below), run.slice(below, run.rows));
+            let rest_key = nth_key(first, below);
+            let rest = run.slice(below, run.rows);
             *run = run.slice(0, below);
             self.runs.insert(rest_key, rest);
         }

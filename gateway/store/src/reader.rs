@@ -105,7 +105,9 @@ impl Reader {
     #[must_use]
     pub fn summarize(&self, start: &[u8], end: Option<&[u8]>) -> Option<Summary> {
         let state = self.0.state.read();
-        let (mut rows, mut value_bytes, mut last) = (0, 0, None);
+        let mut rows = 0;
+        let mut value_bytes = 0;
+        let mut last = None;
         for (first, skipped, run) in state.index.range(start, end) {
             rows += run.rows;
             value_bytes += run.bytes.saturating_sub(run.rows * first.len() as u64);

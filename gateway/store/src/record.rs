@@ -164,7 +164,9 @@ pub(crate) struct Header {
 impl Header {
     pub(crate) fn decode(segment: SegmentName, offset: u64, data: &[u8]) -> Option<Self> {
         let bits = u128::from_le_bytes(*data.first_chunk()?);
-        let (flags, value_len, ordinal) = (bits as u16, (bits >> 16) as u32, (bits >> 48) as u32);
+        let flags = bits as u16;
+        let value_len = (bits >> 16) as u32;
+        let ordinal = (bits >> 48) as u32;
         if !matches!(flags & (PUT | DELETE), PUT | DELETE) {
             return None;
         }

@@ -85,7 +85,8 @@ pub(crate) fn recover(
         replay.report(DamageKind::IndexRebuilt, COPIES[0], 0);
     }
 
-    let (index, next) = (&replay.state.index, replay.state.next_sequence);
+    let index = &replay.state.index;
+    let next = replay.state.next_sequence;
     let is_known = |name: &SegmentName| index.name(name.first) == *name;
     let is_short = |(first, segment): &(&u64, &Segment)| {
         files.get(&index.name(**first)).copied().unwrap_or(0) < segment.len

@@ -210,7 +210,8 @@ impl Writer {
         active: &mut ActiveSegment,
         records: &mut [Record<'_>],
     ) -> Result<(), Error> {
-        let (mut end, mut sequence) = (active.len, self.reader.0.state.read().next_sequence);
+        let mut end = active.len;
+        let mut sequence = self.reader.0.state.read().next_sequence;
         records[0].follows_sync = self.log_is_synced;
         for record in &mut *records {
             (record.offset, record.sequence) = (end, sequence);

@@ -28,7 +28,9 @@ pub(super) struct Broker {
 impl Broker {
     pub(super) async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (public, private, admin) = (free_address(), free_address(), free_address());
+        let public = free_address();
+        let private = free_address();
+        let admin = free_address();
         let file = format!(
             r##"
 credential = [{{ file = "users" }}]
@@ -117,10 +119,12 @@ async fn assert_prints(process: &Process, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
-    let (broker, state) = (Broker::start().await, tempfile::tempdir().unwrap());
+    let broker = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
     let url = format!("mqtt://gw:s3cret@{}", broker.private);
     let arguments = format!("--from {url} --topic in/a --topic in/b --to {url} --to-topic out/x");
-    let (mut publisher, mut subscriber) = (broker.client().await, broker.client().await);
+    let mut publisher = broker.client().await;
+    let mut subscriber = broker.client().await;
     send(&mut subscriber, 0x82, b"\x00\x01\x00\x05out/#\x00").await;
     receive(&mut subscriber).await;
 
@@ -304,7 +308,8 @@ fn errors_name_the_flag_and_never_the_password() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_connect_reports_every_broker_and_fails_if_one_fails() {
-    let (broker, folder) = (Broker::start().await, tempfile::tempdir().unwrap());
+    let broker = Broker::start().await;
+    let folder = tempfile::tempdir().unwrap();
     let table = |name, address| format!("[[broker]]\nname = '{name}'\nurl = 'mqtt://{address}'\n");
     let file = table("closed", broker.private) + &table("open", broker.public);
     std::fs::write(folder.path().join("gateway.toml"), file).unwrap();

@@ -62,10 +62,8 @@ impl Imported {
                 (found, expected) => found == Some(expected),
             }
         }
-        let (found, expected) = (
-            self.config.clone().into(),
-            expected.parse::<Table>().unwrap(),
-        );
+        let found = self.config.clone().into();
+        let expected = expected.parse::<Table>().unwrap();
         assert!(contains(Some(&found), &expected.into()), "{}", self.config);
     }
 

@@ -80,11 +80,9 @@ token_file = "admin_token"
 #[test]
 fn dialog_accepts_several_routes_and_skips_an_invalid_one() {
     let brokers = "mqtt://a\n\nnats://b\n\n\n";
-    let (invalid, up, down) = (
-        "1\na/#/b\n2\n\n",
-        "1\nplant/#\n2\n\ny\n",
-        "nats\ncmd.>\n\nmqtt\n\nn\n",
-    );
+    let invalid = "1\na/#/b\n2\n\n";
+    let up = "1\nplant/#\n2\n\ny\n";
+    let down = "nats\ncmd.>\n\nmqtt\n\nn\n";
     let answers = [brokers, invalid, up, down].concat();
     let (file, messages) = generate(tempfile::tempdir().unwrap().path(), "", &answers);
     assert_eq!(route_names(&file), ["mqtt-to-nats", "nats-to-mqtt"]);

@@ -655,7 +655,8 @@ fn identity_rotate_makes_the_next_key() {
     let run = |words: &[&str]| {
         let words = [&["identity"], words, &["--key-file", "id.key"]].concat();
         let output = run_gateway(folder.path(), &words, "");
-        let (out, stderr) = (text(&output.stdout), text(&output.stderr));
+        let out = text(&output.stdout);
+        let stderr = text(&output.stderr);
         (output.status.code(), out.to_owned(), stderr.to_owned())
     };
     assert_eq!(run(&["rotate"]).0, Some(1), "there is no key to rotate");

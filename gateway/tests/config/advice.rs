@@ -316,7 +316,8 @@ fn table_at<'a>(root: &'a mut Value, path: &[&str], depth: usize) -> Option<&'a 
 /// Follows the start of a help text, if that only sets or removes a key near the diagnostic.
 fn follow(mut root: Value, diagnostic: &Diagnostic) -> Option<Value> {
     let path = Vec::from_iter(diagnostic.path.split('.'));
-    let (key, help) = (*path.last()?, &*diagnostic.help);
+    let key = *path.last()?;
+    let help = &*diagnostic.help;
     let table = table_at(&mut root, &path, path.len() - 1)?;
     let mut parts = help.split('`');
     match (parts.next()?, parts.next()) {
@@ -337,7 +338,8 @@ fn follow(mut root: Value, diagnostic: &Diagnostic) -> Option<Value> {
 /// Advice may reveal a problem elsewhere, but must not leave an error at the same key.
 #[test]
 fn simple_advice_for_every_invalid_example_fixes_its_key() {
-    let (mut followed, mut failures) = (0, Vec::new());
+    let mut followed = 0;
+    let mut failures = Vec::new();
     for file in std::fs::read_dir(repository_path("gateway/tests/check")).expect("the folder") {
         let path = file.expect("an entry").path();
         let text = std::fs::read_to_string(&path).expect("a text");
@@ -366,7 +368,8 @@ fn simple_advice_for_every_invalid_example_fixes_its_key() {
                     && (is_new || is_same(diagnostic))
             };
             for entry in found(&fixed).iter().filter(is_left) {
-                let (file, help) = (path.display(), &diagnostic.help);
+                let file = path.display();
+                let help = &diagnostic.help;
                 failures.push(format!("{file}: {help}: {}", entry.message));
             }
         }
@@ -391,7 +394,8 @@ fn route_between(from: &str, to: &str) -> String {
 
 #[test]
 fn wildcard_in_a_destination_is_replaced_by_a_placeholder() {
-    let (mqtt, nats) = ("'m', topic", "'n', subject");
+    let mqtt = "'m', topic";
+    let nats = "'n', subject";
     for (from, filter, to, wrong, fixed) in [
         (mqtt, "a/#", mqtt, "b/#", "b/{rest}"),
         (mqtt, "a/+/+/#", mqtt, "b/+/x/+/#", "b/{1}/x/{2}/{rest}"),
@@ -403,7 +407,8 @@ fn wildcard_in_a_destination_is_replaced_by_a_placeholder() {
     ] {
         let from = format!("{from} = '{filter}'");
         let with = |text| diagnostics(check(&route_between(&from, &format!("{to} = '{text}'"))));
-        let (found, advice) = (with(wrong), format!("write {fixed:?}"));
+        let found = with(wrong);
+        let advice = format!("write {fixed:?}");
         let is_advised = found.iter().any(|entry| entry.help.starts_with(&advice));
         assert!(is_advised, "{wrong}\n{}", found.to_text(false));
         assert!(with(fixed).is_empty(), "{}", with(fixed).to_text(false));
@@ -451,7 +456,8 @@ fn addresses_joined_by_commas_become_a_list() {
         ("'amqps://a,b/v'", ["amqps://a/v", "amqps://b/v"]),
         ("'https://a/x,https://b/x'", ["https://a/x", "https://b/x"]),
     ] {
-        let (found, fixed) = (with(wrong), format!("{fixed:?}"));
+        let found = with(wrong);
+        let fixed = format!("{fixed:?}");
         let help = Vec::from_iter(found.iter().map(|entry| entry.help.clone()));
         assert_eq!(help, [format!("write a list: `url = {fixed}`")]);
         assert!(!with(&fixed).has_errors(), "{fixed}");

@@ -287,7 +287,8 @@ fn codes_with(route: &str) -> Vec<&'static str> {
 #[test]
 fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
     let nats = "[[broker]]\nname = 'nats'\nprotocol = 'nats'\nurl = 'nats://127.0.0.1'";
-    let (at_least_once, at_most_once) = (DeliveryClass::AtLeastOnce, DeliveryClass::AtMostOnce);
+    let at_least_once = DeliveryClass::AtLeastOnce;
+    let at_most_once = DeliveryClass::AtMostOnce;
     for (from, more, expected) in [
         ("broker = 'rabbit', queue = 'q'", "", at_least_once),
         ("broker = 'bus', address = 'q'", "", at_least_once),

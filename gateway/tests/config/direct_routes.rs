@@ -57,7 +57,8 @@ fn end_table(name: &str, is_source: bool) -> String {
 #[test]
 fn every_source_and_destination_pair_is_a_route_or_an_error() {
     let all = ["clients", "mosquitto"].into_iter().chain(SOCKETS);
-    let (mut valid_routes, mut request_routes) = (0, 0);
+    let mut valid_routes = 0;
+    let mut request_routes = 0;
     for from in all.clone() {
         for to in all.clone() {
             let text = config_with_route(&format!(

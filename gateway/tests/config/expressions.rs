@@ -103,10 +103,8 @@ fn cookbook_recipes_produce_what_they_state() {
         let config =
             config.filter(|line| !line.starts_with("username") && !line.starts_with("password"));
         let route = load(&config.collect::<Vec<_>>().join("\n")).remove(0);
-        let (topic, payload) = (
-            between(recipe, "--topic ", " "),
-            between(recipe, "--message '", "'"),
-        );
+        let topic = between(recipe, "--topic ", " ");
+        let payload = between(recipe, "--message '", "'");
         assert!(route.subscribes_to(topic));
         let mut envelope = message(&route, topic, payload);
         assert_eq!(

@@ -426,7 +426,8 @@ fn broker_of_the_cluster_changes_only_with_a_restart() {
         );
         load_with(&text, &[]).unwrap().0.loaded.settings.clone()
     };
-    let (old, new) = (settings("127.0.0.1"), settings("127.0.0.2"));
+    let old = settings("127.0.0.1");
+    let new = settings("127.0.0.2");
     let restart = needs_restart(&old, &old.changes(&new));
     let paths = Vec::from_iter(restart.iter().map(|entry| &*entry.path));
     assert_eq!(paths, ["broker.log.url"]);

@@ -194,7 +194,8 @@ fn nats_requests_need_a_core_subject_or_a_destination() {
 
 #[test]
 fn nats_stream_confirms_stored_only_with_sync_always() {
-    let (core, stream) = ("subject = 'a'", "expect_stream = 'S'");
+    let core = "subject = 'a'";
+    let stream = "expect_stream = 'S'";
     for (to, level, syncs, is_valid) in [
         (core, "sent", false, true),
         (core, "receipt", false, true),
@@ -349,10 +350,8 @@ fn nats_routes_join_other_protocols() {
         url = 'tcp://localhost:6000'\npattern = 'pub'\n\
         [[broker]]\nname = 'pull'\nprotocol = 'zmq'\n\
         url = 'tcp://localhost:6001'\npattern = 'pull'\n";
-    let (consumer, core) = (
-        format!("broker = 'n', {CONSUMER}"),
-        "broker = 'n', subject = 'a.>'",
-    );
+    let consumer = format!("broker = 'n', {CONSUMER}");
+    let core = "broker = 'n', subject = 'a.>'";
     for (from, to, delivery) in [
         (&*consumer, "listener = 'clients'", "at-least-once"),
         (

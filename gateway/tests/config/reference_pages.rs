@@ -36,7 +36,8 @@ fn entry(key: &KeyReference) -> String {
         (_, Some(value)) => format!("; default: `{value}`"),
         (_, None) => String::new(),
     };
-    let (value_type, description) = (&key.value_type, schema::description(&key.schema));
+    let value_type = &key.value_type;
+    let description = schema::description(&key.schema);
     let mut text = format!("\n### {name}\n\n*{value_type}{default}*\n\n{description}\n");
     let choices = schema::choices(&key.schema).into_iter();
     let choices = choices.filter(|(_, meaning)| !meaning.is_empty());

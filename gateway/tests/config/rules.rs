@@ -160,10 +160,8 @@ fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
 
 #[test]
 fn bridge_with_prefixes_filters_its_echo() {
-    let (local, site) = (
-        "broker = 'a', topic = 'local/#'",
-        "broker = 'b', topic = 'site/#'",
-    );
+    let local = "broker = 'a', topic = 'local/#'";
+    let site = "broker = 'b', topic = 'site/#'";
     let gateway = Gateway::new(&[
         ["out", local, "broker = 'b', topic = 'site/{rest}'", ""],
         ["in", site, "broker = 'a', topic = 'local/{rest}'", ""],
@@ -195,20 +193,16 @@ fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
 #[test]
 fn echo_through_another_gateway_is_filtered() {
     let c_to_a = ["ca", "broker = 'c', topic = '#'", "broker = 'a'", ""];
-    let (site, hub) = (
-        Gateway::new(&[A_TO_B, c_to_a]),
-        Gateway::with_id(2, &[B_TO_C]),
-    );
+    let site = Gateway::new(&[A_TO_B, c_to_a]);
+    let hub = Gateway::with_id(2, &[B_TO_C]);
     let via = hub.pass("bc", "x", &site.publish("ab", "x")).unwrap();
     assert!(site.is_filtered("ca", "x", &via));
 }
 
 #[test]
 fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
-    let (nats, to_nats) = (
-        "broker = 'nats', subject = '>', allow_system = true",
-        "broker = 'nats'",
-    );
+    let nats = "broker = 'nats', subject = '>', allow_system = true";
+    let to_nats = "broker = 'nats'";
     let mut routes = vec![
         A_TO_B,
         B_TO_A,
@@ -223,7 +217,8 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
         ["na", nats, "broker = 'a'", ""],
     ]);
     let mesh = Gateway::new(&routes);
-    let (at_b, at_nats) = (mesh.publish("ab", "v1.0/x"), mesh.publish("an", "v1.0/x"));
+    let at_b = mesh.publish("ab", "v1.0/x");
+    let at_nats = mesh.publish("an", "v1.0/x");
     assert!(mesh.is_filtered("bn", "v1.0/x", &at_b));
     assert!(mesh.is_filtered("nb", "v1%2E0.x", &at_nats));
     assert!(mesh.is_filtered("na", "v1%2E0.x", &at_nats));
@@ -314,10 +309,8 @@ fn random_two_way_bridges_have_no_echo() {
             filters.any(|filter| route.source_syntax.matches(filter, topic))
         };
         let written = |route: &str, topic: &str| {
-            let (envelope, route) = (
-                gateway.receive(route, topic, &Via::new()),
-                gateway.route(route),
-            );
+            let envelope = gateway.receive(route, topic, &Via::new());
+            let route = gateway.route(route);
             route
                 .0
                 .destination_name(&envelope, &ReservedNames::NONE)
@@ -326,7 +319,8 @@ fn random_two_way_bridges_have_no_echo() {
         for (first, second) in [("out", "back"), ("back", "out")] {
             for filter in &gateway.route(first).0.filters {
                 let topic = filter.replace(['#', '>'], "lamp");
-                let (via, copy) = (gateway.publish(first, &topic), written(first, &topic));
+                let via = gateway.publish(first, &topic);
+                let copy = written(first, &topic);
                 if reads(second, &copy) {
                     let is_echo = reads(first, &written(second, &copy));
                     echoes += usize::from(is_echo);
@@ -344,10 +338,8 @@ fn random_two_way_bridges_have_no_echo() {
 
 #[test]
 fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
-    let (near, far) = (
-        "broker = 'rabbit', queue = 'q'",
-        "broker = 'rabbit2', queue = 'q'",
-    );
+    let near = "broker = 'rabbit', queue = 'q'";
+    let far = "broker = 'rabbit2', queue = 'q'";
     let to_results = "broker = 'rabbit', exchange = '', topic = 'results'";
     let gateway = Gateway::new(&[
         ["out", near, "broker = 'rabbit2', exchange = 'events'", ""],
@@ -369,10 +361,8 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
 
 #[test]
 fn amqp10_echo_needs_the_same_address() {
-    let (jobs, far) = (
-        "broker = 'bus', address = '/jobs'",
-        "broker = 'bus2', address = '/far'",
-    );
+    let jobs = "broker = 'bus', address = '/jobs'";
+    let far = "broker = 'bus2', address = '/far'";
     let gateway = Gateway::new(&[
         ["out", jobs, far, ""],
         ["back", far, jobs, ""],
@@ -468,10 +458,8 @@ fn expired_message_is_not_queued() {
 
 #[test]
 fn ordering_key_is_read_from_the_source_topic() {
-    let (from, to) = (
-        "broker = 'a', topic = 'plant/+/#'",
-        "broker = 'b', topic = 'all'",
-    );
+    let from = "broker = 'a', topic = 'plant/+/#'";
+    let to = "broker = 'b', topic = 'all'";
     let gateway = Gateway::new(&[["ab", from, to, "ordering_key = '{1}'"]]);
     let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
     gateway.apply("ab", &mut envelope).unwrap();

@@ -242,12 +242,14 @@ pub(crate) async fn rotated_secret(peer: &dyn Peer) {
 }
 
 pub(crate) async fn renewed_certificate(peer: &dyn Peer) {
-    let (ca, folder) = (TestCa::new().unwrap(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new().unwrap();
+    let folder = tempfile::tempdir().unwrap();
     let install = |folder: &std::path::Path, client: &TestCert| {
         write_private(folder, "client.crt", &client.cert_pem);
         write_private(folder, "client.key", &client.key_pem);
     };
-    let (first, second) = (ca.client("first").unwrap(), ca.client("second").unwrap());
+    let first = ca.client("first").unwrap();
+    let second = ca.client("second").unwrap();
     write_private(folder.path(), "ca.pem", ca.pem());
     install(folder.path(), &first);
     let mut script = Script::default();
@@ -306,7 +308,8 @@ pub(crate) async fn failover_if_connections_end(peer: &dyn Peer) {
 
 /// Returns two servers, and a gateway that chose the second one while the first was down.
 async fn start_at_second_address(peer: &dyn Peer) -> (Server, Server, Gateway) {
-    let (first, second) = (free_address(), Server::start(peer).await);
+    let first = free_address();
+    let second = Server::start(peer).await;
     let mut gateway = Gateway::start(peer, &[first.to_string(), second.address.to_string()]).await;
     gateway.send(&["c1"]);
     second.expect(&gateway, &["c1"], 0).await;
@@ -348,7 +351,8 @@ pub(crate) async fn restart_keeps_the_address(peer: &dyn Peer) {
 
 /// The host name moves to another server, while the old one still answers that it is unavailable.
 pub(crate) async fn dns_change(peer: &dyn Peer) {
-    let (old, new) = (Server::start(peer).await, Server::start(peer).await);
+    let old = Server::start(peer).await;
+    let new = Server::start(peer).await;
     let host = format!("peer-{}.test", old.address.port());
     weida_net::set_host(&host, old.address.port());
     let mut gateway = Gateway::start(peer, &[format!("{host}:1")]).await;

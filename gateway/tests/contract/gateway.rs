@@ -107,7 +107,8 @@ impl Gateway {
         };
         let loaded = config::load_text(&input, text);
         let (config, _) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
-        let ((ready, started), mut task) = (oneshot::channel(), JoinSet::new());
+        let (ready, started) = oneshot::channel();
+        let mut task = JoinSet::new();
         let on_ready = |started: process::Started| drop(ready.send(started.state));
         task.spawn(Box::pin(weida_gateway::start(
             config,

@@ -31,7 +31,8 @@ const EVENTS: usize = 4096;
 async fn live_allocations(gateway: &mut Gateway, linger: Duration) -> (usize, usize) {
     // Virtual time would not reach the threads of `lapin` and `weida-zmq`.
     tokio::time::sleep(linger).await;
-    let (mut least, mut unchanged) = ((usize::MAX, usize::MAX), 0);
+    let mut least = (usize::MAX, usize::MAX);
+    let mut unchanged = 0;
     while unchanged < 4 {
         tokio::time::sleep(Duration::from_millis(50)).await;
         // Removed routes are freed once a second, and after each reload.
@@ -66,7 +67,8 @@ async fn assert_no_growth(
         for number in numbers.by_ref().take(RENAMES) {
             rename(gateway, number).await;
         }
-        let (before, after) = (counts[period], live_allocations(gateway, linger).await);
+        let before = counts[period];
+        let after = live_allocations(gateway, linger).await;
         if after.0 < before.0 + TOLERANCE.0 && after.1 < before.1 + TOLERANCE.1 {
             return;
         }
@@ -84,7 +86,8 @@ pub(crate) async fn renames_leak_nothing(peer: &dyn Peer) {
     if !in_own_process() {
         return;
     }
-    let (address, script) = (free_address(), Script::default());
+    let address = free_address();
+    let script = Script::default();
     let _server = peer.start(address, script.clone()).await;
     let mut gateway = Gateway::start(peer, &[address.to_string()]).await;
     let first = gateway.config();

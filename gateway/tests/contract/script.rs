@@ -108,7 +108,8 @@ impl Script {
     }
 
     pub(crate) fn on_message(&self, payload: &[u8]) -> Answer {
-        let (mut state, payload) = (self.state.lock(), str::from_utf8(payload).unwrap());
+        let mut state = self.state.lock();
+        let payload = str::from_utf8(payload).unwrap();
         let rule = state.rule.as_mut();
         let answer = rule.map_or(Answer::Accept, |rule| rule(payload));
         state.received.push((payload.to_owned(), answer));

@@ -245,7 +245,8 @@ async fn produce(
     let mut batch = Vec::new();
     while sink.recv_many(&mut batch, 1).await.is_some() {
         for delivery in batch.drain(..) {
-            let (id, payload) = (delivery.id, &delivery.envelope.payload);
+            let id = delivery.id;
+            let payload = &delivery.envelope.payload;
             match route.destination_name(&delivery.envelope, &ReservedNames::NONE) {
                 Err(error) => sink.fail(id, Outcome::Dropped(error.cause), error.reason),
                 Ok(_) if payload.contains(&b'\n') => {

@@ -79,11 +79,9 @@ async fn kills_under_load_cause_no_loss_and_no_qos2_duplicates() {
     let (stop, stopped) = watch::channel(false);
 
     // One subscriber stays connected. The other reconnects only at the end.
-    let (online, offline, shared) = (
-        ReceivedMessages::default(),
-        ReceivedMessages::default(),
-        ReceivedMessages::default(),
-    );
+    let online = ReceivedMessages::default();
+    let offline = ReceivedMessages::default();
+    let shared = ReceivedMessages::default();
     let unshared = SubscriberOptions {
         filter: "load/#",
         window: 64,

@@ -65,7 +65,8 @@ async fn consume(url: String, tls: ClientTls, name: Option<String>, received: Nu
 async fn kills_of_the_gateway_and_its_consumers_lose_no_confirmed_message() {
     let long = std::env::var_os("WEIDA_LONG").is_some();
     let kills = if long { 100 } else { 5 };
-    let (folder, address) = (tempfile::tempdir().unwrap(), free_address());
+    let folder = tempfile::tempdir().unwrap();
+    let address = free_address();
     let identity = Identity::generate().unwrap();
     let url = format!("weida://{}@{address}", identity.fingerprint().unwrap());
     let key_file = folder.path().join("key");
@@ -90,7 +91,8 @@ async fn kills_of_the_gateway_and_its_consumers_lose_no_confirmed_message() {
     let [jobs, online, absent] = [(); 3].map(|()| Numbers::default());
     let keys = [new_peer(), new_peer()];
     let subscriber = |key: usize, received: &Numbers| {
-        let (url, name) = (format!("{url}/events"), Some("site".to_owned()));
+        let url = format!("{url}/events");
+        let name = Some("site".to_owned());
         consume(url, keys[key].clone(), name, Arc::clone(received))
     };
     for key in &keys {
@@ -106,19 +108,22 @@ async fn kills_of_the_gateway_and_its_consumers_lose_no_confirmed_message() {
         let mut consumers = JoinSet::new();
         consumers.spawn(subscriber(0, &online));
         for _ in 0..2 {
-            let (url, received) = (format!("{url}/jobs"), Arc::clone(&jobs));
+            let url = format!("{url}/jobs");
+            let received = Arc::clone(&jobs);
             consumers.spawn(consume(url, new_peer(), None, received));
         }
         consumers
     };
 
-    let (mut producers, next) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+    let mut producers = JoinSet::new();
+    let next = Arc::new(AtomicU64::new(0));
     let confirmed = [Numbers::default(), Numbers::default()];
     for (path, confirmed) in ["/jobs", "/feed"].into_iter().zip(&confirmed) {
         let producer = Arc::new(runtime().queue_producer(new_peer()));
         producer.connect(&format!("{url}{path}")).await.unwrap();
         for _ in 0..8 {
-            let (producer, next) = (Arc::clone(&producer), Arc::clone(&next));
+            let producer = Arc::clone(&producer);
+            let next = Arc::clone(&next);
             let confirmed = Arc::clone(confirmed);
             producers.spawn(async move {
                 loop {

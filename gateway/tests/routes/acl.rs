@@ -50,7 +50,8 @@ fn rejection_count(gateway: &TestGateway, op: RefusedOp) -> u64 {
 /// and other peers' subscriptions are not affected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_subscription_receives_no_copies() {
-    let (allowed, denied) = (Peer::new(), Peer::new());
+    let allowed = Peer::new();
+    let denied = Peer::new();
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "", "\"/mqtt\""))).await;
     let mut readers = Vec::new();
     for peer in [&allowed, &denied] {
@@ -88,7 +89,8 @@ async fn denied_subscription_receives_no_copies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_push_is_rejected() {
-    let (allowed, denied) = (Peer::new(), Peer::new());
+    let allowed = Peer::new();
+    let denied = Peer::new();
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/to-mqtt\"", ""))).await;
     let mut sink = gateway.sink("down");
     let pusher = denied.runtime.pusher(denied.client_tls(&gateway));
@@ -130,7 +132,8 @@ async fn denied_push_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_request_is_rejected() {
-    let (allowed, denied) = (Peer::new(), Peer::new());
+    let allowed = Peer::new();
+    let denied = Peer::new();
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/devices\"", ""))).await;
     let _sink = gateway.sink("ask");
     let requester = denied.runtime.requester(denied.client_tls(&gateway));
@@ -149,11 +152,13 @@ async fn denied_request_is_rejected() {
 /// A permission for one path reveals nothing about the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_path_of_any_pattern_looks_like_a_missing_one() {
-    let (stranger, neighbour) = (Peer::new(), Peer::new());
+    let stranger = Peer::new();
+    let neighbour = Peer::new();
     let gateway = TestGateway::start(&routes(&acl_rule(&neighbour, "\"/other\"", ""))).await;
     for peer in [&stranger, &neighbour] {
         for path in ["/mqtt", "/to-mqtt", "/devices", "/missing"] {
-            let (url, tls) = (gateway.url(path), peer.client_tls(&gateway));
+            let url = gateway.url(path);
+            let tls = peer.client_tls(&gateway);
             let requester = peer.runtime.requester(tls.clone());
             with_timeout("connect", requester.connect(&url))
                 .await

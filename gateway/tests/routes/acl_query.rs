@@ -92,7 +92,8 @@ async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_queries_do_not_block_other_peers() {
     let gateway = TestGateway::start(TABLES).await;
-    let (slow_peer, other_peer) = (Peer::new(), Peer::new());
+    let slow_peer = Peer::new();
+    let other_peer = Peer::new();
     let url = gateway.url_at(1, "/may-i");
     let stalling = slow_peer.runtime.requester(slow_peer.client_tls(&gateway));
     with_timeout("connect", stalling.connect(&url))

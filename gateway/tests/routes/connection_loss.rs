@@ -92,7 +92,8 @@ async fn connection_losses_lose_no_acknowledged_message() {
     .await;
     gateway.wait_connected("up").await;
     let mut disconnector = JoinSet::new();
-    let (peer_binding, key) = (Arc::clone(&binding), gateway.key);
+    let peer_binding = Arc::clone(&binding);
+    let key = gateway.key;
     disconnector.spawn(async move {
         for _ in 0..5 {
             tokio::time::sleep(Duration::from_millis(60)).await;

@@ -114,7 +114,8 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
     );
     let mut gateway = TestGateway::start(&archive_route(&routes)).await;
     // Components and idle clients may keep the handles of a removed route.
-    let (adapter, idle) = (gateway.route("down"), gateway.route("up").ends().source());
+    let adapter = gateway.route("down");
+    let idle = gateway.route("up").ends().source();
     gateway.reload(&archive_route(ANY_PEER)).await;
     let listener = gateway.listener(0).0;
     eventually("a free path", || listener.puller("/down").is_ok()).await;

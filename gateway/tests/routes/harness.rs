@@ -275,10 +275,8 @@ impl TestGateway {
 
     /// Runs the first phase of a reload to these `[[route]]` and `[[acl]]` tables.
     pub(crate) async fn prepare(&self, tables: &str) -> Result<PreparedTopology, PrepareError> {
-        let (planner, config) = (
-            self.topology.planner(),
-            configure(self.folder.path(), tables),
-        );
+        let planner = self.topology.planner();
+        let config = configure(self.folder.path(), tables);
         spawn_blocking(move || planner.prepare(&config))
             .await
             .unwrap()

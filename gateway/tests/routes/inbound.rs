@@ -242,7 +242,8 @@ async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key()
 async fn unfinished_transfers_do_not_block_other_peers() {
     let gateway = TestGateway::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
-    let (slow_peer, other) = (Peer::new(), Peer::new());
+    let slow_peer = Peer::new();
+    let other = Peer::new();
     let pusher = slow_peer.runtime.pusher(slow_peer.client_tls(&gateway));
     with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await

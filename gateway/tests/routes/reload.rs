@@ -43,7 +43,8 @@ fn denied_subscriptions(gateway: &TestGateway) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
-    let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
+    let peer = Peer::new();
+    let mut gateway = TestGateway::start("").await;
     let subscriber = subscribe(&peer, &gateway).await;
     eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
     gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
@@ -58,7 +59,8 @@ async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn existing_subscription_follows_the_acl() {
-    let (peer, mut gateway) = (Peer::new(), TestGateway::start(PUBLISH).await);
+    let peer = Peer::new();
+    let mut gateway = TestGateway::start(PUBLISH).await;
     let _subscriber = subscribe(&peer, &gateway).await;
     for (acl, is_served) in [("", false), (ANY_PEER, true), ("", false)] {
         gateway.reload(&format!("{PUBLISH}{acl}")).await;
@@ -69,7 +71,8 @@ async fn existing_subscription_follows_the_acl() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
-    let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
+    let peer = Peer::new();
+    let mut gateway = TestGateway::start("").await;
     let _subscriber = subscribe(&peer, &gateway).await;
     eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
     let port = weida_testkit::free_port();
@@ -93,11 +96,10 @@ async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_reload_changes_nothing() {
-    let (peer, gateway) = (
-        Peer::new(),
-        TestGateway::start(&format!("{PULL}{ANY_PEER}")).await,
-    );
-    let (route, mut sink) = (gateway.route("down"), gateway.sink("down"));
+    let peer = Peer::new();
+    let gateway = TestGateway::start(&format!("{PULL}{ANY_PEER}")).await;
+    let route = gateway.route("down");
+    let mut sink = gateway.sink("down");
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     for (next, expected) in [

@@ -95,10 +95,13 @@ async fn full_route_does_not_block_other_routes() {
     let url = peer.url(&binding, "/md");
     let full = route("full", &url, "t.#")
         + "overflow = \"block\"\nmax_in_flight = 1\nbuffer = { messages = 1 }\n";
-    let (before, after) = (route("before", &url, "#"), route("after", &url, "t.*"));
+    let before = route("before", &url, "#");
+    let after = route("after", &url, "t.*");
     let gateway = TestGateway::start(&(before + &full + &after)).await;
     let sink = |name: &str| gateway.sink(name);
-    let (mut before, mut after, _unread) = (sink("before"), sink("after"), sink("full"));
+    let mut before = sink("before");
+    let mut after = sink("after");
+    let _unread = sink("full");
     eventually("the filters", || publisher.filter_count() == 3).await;
     const COPIES: u64 = 200;
     for n in 0..COPIES {

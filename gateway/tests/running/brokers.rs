@@ -142,7 +142,8 @@ fn shutdown_that_loses_a_message_exits_with_status_4() {
 #[test]
 fn route_is_failing_when_its_broker_rejects_a_message() {
     let (gateway, socket) = start_with_broker("", "");
-    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
     let mut state_after = |reason: u8| {
         client.publish();
         ack_publish(&mut broker, "t", reason);
@@ -187,8 +188,8 @@ fn default_client_id_differs_between_installations_and_survives_a_key_rotation()
         // The client ID follows the properties, whose length is in byte 10.
         connect[11 + usize::from(connect[10])..].to_vec()
     };
-    let ((mut first, socket), (_second, other)) =
-        (start_with_broker("", ""), start_with_broker("", ""));
+    let (mut first, socket) = start_with_broker("", "");
+    let (_second, other) = start_with_broker("", "");
     let before = client_id(&socket);
     assert_ne!(client_id(&other), before);
     let key = first.get("status")["fingerprint"].clone();
@@ -352,7 +353,8 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
 #[tokio::test(flavor = "multi_thread")]
 async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     let publisher = PubSocket::new(&Context::new()).unwrap();
-    let (feed, nats) = (publisher.bind("tcp://127.0.0.1:*").unwrap(), free_address());
+    let feed = publisher.bind("tcp://127.0.0.1:*").unwrap();
+    let nats = free_address();
     let gateway = Gateway::run(&format!(
         "[[listener]]
         name = 'screens'

@@ -97,7 +97,8 @@ fn a_session_is_shown_and_ended_by_its_number() {
 
 #[test]
 fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
-    let (open, greeting) = (AMQP_OPEN.to_vec(), zmq_hello());
+    let open = AMQP_OPEN.to_vec();
+    let greeting = zmq_hello();
     for (listener, protocol, allowed, hello, reason) in [
         (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
         (ZMQ, "zmq", "", greeting, "disconnected by an operator"),

@@ -94,7 +94,8 @@ fn sessions_fill_the_store_and_drain_it_after_the_limit_was_lowered() {
 #[test]
 fn dead_letter_queue_shows_its_nearest_limit() {
     let (gateway, socket) = with_route_keys("dead_letter.max_messages = 5", "");
-    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
     for _ in 0..4 {
         client.publish();
         ack_publish(&mut broker, "t", 0x87);

@@ -240,7 +240,8 @@ impl MqttStream {
     }
 
     pub(crate) fn send(&mut self, kind: u8, body: &[u8]) {
-        let (mut head, mut rest) = (vec![kind], body.len());
+        let mut head = vec![kind];
+        let mut rest = body.len();
         while rest > 0x7F {
             head.push(rest as u8 | 0x80);
             rest >>= 7;

@@ -85,10 +85,8 @@ fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
 
     let mut gateway = Gateway::new(MQTT);
     gateway.start_as(&mut limited(&gateway));
-    let (open, address) = (
-        gateway.metric("process_open_fds") as usize,
-        gateway.address(),
-    );
+    let open = gateway.metric("process_open_fds") as usize;
+    let address = gateway.address();
     let connections: Vec<_> = (open..95)
         .map(|_| TcpStream::connect(&address).unwrap())
         .collect();

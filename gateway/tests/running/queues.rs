@@ -37,7 +37,8 @@ struct Hub {
 impl Hub {
     /// `tables` follows the keys of the weida listener.
     fn run(tables: &str) -> Self {
-        let (identity, address) = (Identity::generate().unwrap(), free_address());
+        let identity = Identity::generate().unwrap();
+        let address = free_address();
         let mut gateway = Gateway::new(&format!(
             "[identity]\nkey_file = 'key'
             [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\npublish = ['*']\nsubscribe = ['*']
@@ -87,7 +88,8 @@ impl Hub {
 
     /// Pushes a message, and waits until it is stored.
     async fn push(&self, path: &str, payload: &str) {
-        let (pusher, stored) = (self.runtime.pusher(new_peer()), Acknowledgement::Stored);
+        let pusher = self.runtime.pusher(new_peer());
+        let stored = Acknowledgement::Stored;
         let url = format!("{}{path}", self.url);
         pusher.connect(&url).await.unwrap();
         let meta = TransferMeta::default().with_report([stored.into()]);
@@ -173,7 +175,8 @@ async fn queue_confirms_refuses_when_full_and_survives_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_consumer_returns_its_messages_to_the_others() {
     let hub = Hub::run(JOBS);
-    let (producer, first) = (hub.producer("/jobs").await, hub.consumer("/jobs").await);
+    let producer = hub.producer("/jobs").await;
+    let first = hub.consumer("/jobs").await;
     for payload in [b"1", b"2"] {
         producer.send(payload).await.unwrap();
     }
@@ -192,7 +195,8 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
         to = {{ weida = '/jobs', pattern = 'queue', topic = 'in.{{topic}}' }}
         dead_letter = {{ max_attempts = 2 }}"
     ));
-    let (producer, consumer) = (hub.producer("/jobs").await, hub.consumer("/jobs").await);
+    let producer = hub.producer("/jobs").await;
+    let consumer = hub.consumer("/jobs").await;
     let meta = TransferMeta::default().with_topic("a.b");
     producer.send_with(meta.clone(), b"fails").await.unwrap();
     expect(&consumer, "fails").await.requeue();
@@ -214,9 +218,11 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
 #[tokio::test(flavor = "multi_thread")]
 async fn consumer_gets_messages_only_while_the_acl_allows_it() {
     let hub = Hub::run(JOBS);
-    let (allowed, denied) = ("subscribe = ['*']", "subscribe = []");
+    let allowed = "subscribe = ['*']";
+    let denied = "subscribe = []";
     hub.gateway.reload_with(allowed, denied);
-    let (producer, consumer) = (hub.producer("/jobs").await, hub.consumer("/jobs").await);
+    let producer = hub.producer("/jobs").await;
+    let consumer = hub.consumer("/jobs").await;
     producer.send(b"1").await.unwrap();
     hub.gateway.wait_for_log("GRT001");
     assert_eq!(hub.queue(0)["unacknowledged"], 0);
@@ -232,7 +238,8 @@ async fn consumer_gets_messages_only_while_the_acl_allows_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_takes_messages_back_from_an_unsubscribed_consumer() {
-    let (hub, tls) = (Hub::run(JOBS), new_peer());
+    let hub = Hub::run(JOBS);
+    let tls = new_peer();
     // The producer keeps the consumer's connection open.
     let producer = hub.runtime.queue_producer(tls.clone());
     producer
@@ -284,7 +291,8 @@ async fn removed_queue_keeps_its_messages_until_it_returns_or_is_purged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_key_resumes_its_own_subscription_after_a_restart() {
     let mut hub = Hub::run(EVENTS);
-    let (ann, bob) = (new_peer(), new_peer());
+    let ann = new_peer();
+    let bob = new_peer();
     let subscribe = async |hub: &Hub, tls: &ClientTls| {
         let consumer = hub.try_consumer(tls.clone(), "/events", Some("site"));
         consumer.await.unwrap()
@@ -355,7 +363,8 @@ async fn gateway_consumes_a_remote_queue_and_leaves_it_while_paused() {
         to = {{ weida = '{0}/jobs' }}\n{MQTT}",
         hub.url
     ));
-    let (producer, consumer) = (hub.producer("/jobs").await, site.consumer("/local").await);
+    let producer = hub.producer("/jobs").await;
+    let consumer = site.consumer("/local").await;
     producer.send(b"1").await.unwrap();
     expect(&consumer, "1").await.ack().await.unwrap();
     hub.wait_for("messages", 0);
@@ -412,7 +421,8 @@ async fn full_store_refuses_producers_until_consumers_have_made_room() {
     hub.gateway
         .edit(store, &format!("store.max_bytes = '1MiB'\n{store}"));
     hub.restart();
-    let (producer, payload) = (hub.producer("/jobs").await, "x".repeat(200_000));
+    let producer = hub.producer("/jobs").await;
+    let payload = "x".repeat(200_000);
     let mut confirmed = 0;
     while producer.send(payload.as_bytes()).await.is_ok() {
         confirmed += 1;
@@ -431,7 +441,8 @@ async fn full_store_refuses_producers_until_consumers_have_made_room() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
-    let (identity, address) = (Identity::generate().unwrap(), free_address().to_string());
+    let identity = Identity::generate().unwrap();
+    let address = free_address().to_string();
     let pem = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&pem, identity.to_pem().unwrap()).unwrap();
     let hub = Hub::run(&format!(
@@ -439,7 +450,8 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
         to = {{ weida = 'weida://{}@{address}/readings' }}",
         identity.fingerprint().unwrap()
     ));
-    let ((lines, printed), key) = (std::sync::mpsc::channel(), hub.key().to_string());
+    let (lines, printed) = std::sync::mpsc::channel();
+    let key = hub.key().to_string();
     let print = |line| lines.send(line).unwrap();
     let receive = receiver::run(&address, pem.path().to_str().unwrap(), &key, print);
     tokio::select! {
@@ -467,7 +479,8 @@ async fn sender_survives_two_gateways_as_a_claim_of_those_who_passed_it_on() {
         producer: Some(site.key()),
         ..TransferMeta::default()
     };
-    let (key, name) = (weida::extension_keys::FORWARDED_PRINCIPAL, "user:root");
+    let key = weida::extension_keys::FORWARDED_PRINCIPAL;
+    let name = "user:root";
     let forged = forged.with_extension(key, &name.into()).unwrap();
     let forger = hub.producer("/jobs").await;
     forger.send_with(forged, b"forged").await.unwrap();
@@ -475,7 +488,8 @@ async fn sender_survives_two_gateways_as_a_claim_of_those_who_passed_it_on() {
 
     let consumer = hub.consumer("/jobs").await;
     let message = expect(&consumer, "21.5").await;
-    let (meta, claim) = (message.meta(), message.meta().principal().unwrap());
+    let meta = message.meta();
+    let claim = message.meta().principal().unwrap();
     assert_eq!(meta.original_topic(), Some("v1.0/t"));
     assert_eq!(meta.client_id().unwrap().unverified(), "press-7");
     assert_eq!(meta.header("gateway.principal"), None);
@@ -498,7 +512,8 @@ async fn resend_is_stored_once_across_restarts_but_a_dead_letter_is_replayed() {
     let producer = hub.producer("/jobs").await;
     let send = async |number: u64| {
         let meta = TransferMeta::default().with_producer_sequence("till", number);
-        let (meta, payload) = (meta.unwrap(), number.to_string());
+        let meta = meta.unwrap();
+        let payload = number.to_string();
         let sent = || async {
             producer
                 .send_with(meta.clone(), payload.as_bytes())
@@ -527,7 +542,8 @@ async fn resend_is_stored_once_across_restarts_but_a_dead_letter_is_replayed() {
 async fn absent_subscription_dead_letters_its_oldest_messages_and_gets_them_back_alone() {
     let events = EVENTS.replace("'subscriptions'", "'subscriptions', max_messages = 2");
     let hub = Hub::run(&format!("{events}dead_letter.max_messages = 2"));
-    let (absent, present) = (new_peer(), new_peer());
+    let absent = new_peer();
+    let present = new_peer();
     let subscribe = async |tls: &ClientTls| {
         let consumer = hub.try_consumer(tls.clone(), "/events", Some("site"));
         consumer.await.unwrap()
@@ -586,10 +602,8 @@ async fn anonymous_producer_cannot_state_an_original_topic() {
         [[acl]]\nprincipals = ['anonymous']\nlistener = 'weida'\npublish = ['*']\nsubscribe = ['*']
         {JOBS}"
     ));
-    let (key, meta) = (
-        weida::extension_keys::ORIGINAL_TOPIC,
-        TransferMeta::default(),
-    );
+    let key = weida::extension_keys::ORIGINAL_TOPIC;
+    let meta = TransferMeta::default();
     let meta = meta.with_topic("a").with_extension(key, &"forged".into());
     let producer = hub
         .runtime
@@ -673,10 +687,12 @@ async fn dead_letter_returns_unchanged_past_the_rules_of_the_route_that_lists_it
 #[tokio::test(flavor = "multi_thread")]
 async fn resend_reaches_a_subscription_once_across_restarts() {
     let mut hub = Hub::run(&EVENTS.replace("/in", "/events"));
-    let (producer, tls) = (hub.producer("/events").await, new_peer());
+    let producer = hub.producer("/events").await;
+    let tls = new_peer();
     let send = async |number: u64| {
         let meta = TransferMeta::default().with_producer_sequence("till", number);
-        let (meta, payload) = (meta.unwrap(), number.to_string());
+        let meta = meta.unwrap();
+        let payload = number.to_string();
         let sent = async || {
             producer
                 .send_with(meta.clone(), payload.as_bytes())

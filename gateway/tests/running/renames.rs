@@ -34,7 +34,8 @@ fn with_backlog() -> (Gateway, MqttStream, MqttStream) {
         buffer = {{ messages = 1 }}
         max_in_flight = 1"
     ));
-    let (mut client, mut subscriber) = (gateway.client("c"), gateway.client("s"));
+    let mut client = gateway.client("c");
+    let mut subscriber = gateway.client("s");
     subscriber.send(0x82, b"\0\x01\0\0\x04copy\0");
     subscriber.receive(0x90);
     (1..=4).for_each(|id| publish(&mut client, id));
@@ -75,7 +76,8 @@ fn pause_belongs_to_the_id() {
 
 #[test]
 fn route_that_takes_a_name_gets_the_retained_messages() {
-    let (down, socket) = (free_address(), TcpListener::bind(free_address()).unwrap());
+    let down = free_address();
+    let socket = TcpListener::bind(free_address()).unwrap();
     let route = |name: &str, broker: &str| {
         let from = "from = { listener = 'mqtt', topic = 't' }";
         let to = format!("to = {{ broker = '{broker}', qos = 1 }}");
@@ -104,10 +106,8 @@ async fn zeromq_subscriber_feeds_routes_that_swap_names() {
         let to = format!("to = {{ broker = '{topic}', topic = 't' }}");
         format!("[[route]]\nname = '{name}'\nid = '{topic}'\nfrom = {{ socket = 'feed' }}\n{to}\n")
     };
-    let (before, [x, y]) = (
-        route("a", "x") + &route("b", "y"),
-        [(); 2].map(|()| free_address()),
-    );
+    let before = route("a", "x") + &route("b", "y");
+    let [x, y] = [(); 2].map(|()| free_address());
     let gateway = Gateway::run(&format!(
         "drain_timeout = '100ms'
         [[broker]]
@@ -150,7 +150,8 @@ async fn zeromq_push_socket_drains_routes_that_swap_names() {
         let context = Context::new();
         let producers = [(); 2].map(|()| PushSocket::new(&context).unwrap());
         let bind = |socket: &PushSocket| socket.bind("tcp://127.0.0.1:*").unwrap();
-        let ([x, y], out) = (producers.each_ref().map(bind), free_address());
+        let [x, y] = producers.each_ref().map(bind);
+        let out = free_address();
         let out = format!("tcp://{out}");
         let routes = |x, y| between_sockets(x, "x", "out") + keys + &between_sockets(y, "y", "out");
         let swapped = between_sockets("a", "y", "out") + &between_sockets("b", "x", "out") + keys;
@@ -170,7 +171,8 @@ async fn zeromq_push_socket_drains_routes_that_swap_names() {
         gateway.reload_with(&routes("a", "b"), &swapped);
         send(2).await;
 
-        let (worker, mut received) = (PullSocket::new(&context).unwrap(), Vec::new());
+        let worker = PullSocket::new(&context).unwrap();
+        let mut received = Vec::new();
         worker.bind(&out).unwrap();
         for _ in 0..4 {
             let message = timeout(TIMEOUT, worker.recv()).await.unwrap().unwrap();

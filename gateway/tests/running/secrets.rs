@@ -43,7 +43,8 @@ fn read_files(folder: &Path, out: &mut Vec<(String, String)>) {
 #[test]
 fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
     let [server, broker] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let (http, mqtt) = (server.local_addr().unwrap(), broker.local_addr().unwrap());
+    let http = server.local_addr().unwrap();
+    let mqtt = broker.local_addr().unwrap();
     let mut gateway = Gateway::new(&format!(
         "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
          auth = ['jwt', 'http', 'anonymous']\n\

@@ -63,7 +63,8 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
 /// Leaves a dead letter and three spooled messages in the route `out`.
 fn with_stored_messages() -> (Gateway, TcpListener) {
     let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
-    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
     client.publish();
     ack_publish(&mut broker, "t", NOT_AUTHORIZED);
     client.receive(0x40);
@@ -304,7 +305,8 @@ fn start_with_dead_letter_broker() -> (Gateway, TcpListener, TcpListener) {
 #[test]
 fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
     let (gateway, socket, dead) = start_with_dead_letter_broker();
-    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
     client.publish();
     ack_publish(&mut broker, "t", NOT_AUTHORIZED);
     wait_until(|| gateway.get("routes/out.dead")["received"] == 1);
@@ -330,7 +332,8 @@ fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
 #[test]
 fn dead_letter_that_its_destination_rejects_is_stored_once() {
     let (gateway, socket, dead) = start_with_dead_letter_broker();
-    let (mut broker, mut dead) = (accept_mqtt(&socket), accept_mqtt(&dead));
+    let mut broker = accept_mqtt(&socket);
+    let mut dead = accept_mqtt(&dead);
     let mut client = gateway.client("a");
     client.publish();
     ack_publish(&mut broker, "t", NOT_AUTHORIZED);

@@ -118,7 +118,8 @@ fn path_that_an_http_listener_rejects_is_a_similar_topic() {
 #[test]
 fn route_that_has_matched_gets_no_hint_after_other_edits() {
     let from = "listener = 'mqtt', topic = 'a/#'";
-    let (one, two) = (route("one", from), route("two", from));
+    let one = route("one", from);
+    let two = route("two", from);
     let silent = route("silent", "listener = 'mqtt', topic = 'plnat/#'");
     let routes = format!("{one}when = 'json > 0'\n{silent}{two}when = 'json < 5'\n");
     let gateway = Gateway::run(&format!("{MQTT}{routes}"));

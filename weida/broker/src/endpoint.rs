@@ -74,7 +74,8 @@ impl Subscriber {
             state.grant(key, credit.limit);
             takeover
         });
-        let (path, consumed) = (&*queue.path, self.consumer.path());
+        let path = &*queue.path;
+        let consumed = self.consumer.path();
         match takeover.zip(peer) {
             Some((Takeover::Replaced, peer)) => info!(
                 code = "QUE008", path, consumed, %peer, ?instance,
@@ -142,7 +143,8 @@ async fn run<C: Codec, H: Host<C::Message>>(
     let host = hosts.borrow_and_update().clone();
     let mut endpoint = Endpoint::new(Arc::clone(queue), host.clone(), acceptor);
     let mut producers = Producers::new(queue, host);
-    let (mut room, mut subscriptions) = (queue.watch_room(), queue.subscriptions.subscribe());
+    let mut room = queue.watch_room();
+    let mut subscriptions = queue.subscriptions.subscribe();
     subscriptions.mark_changed();
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -297,7 +299,8 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
     }
 
     fn subscribe(&mut self, group: GroupId, consumer: Consumer) {
-        let (id, filter) = (consumer.id(), consumer.filter());
+        let id = consumer.id();
+        let filter = consumer.filter();
         let known = self
             .subscribers
             .get(&(group, id))
@@ -324,11 +327,10 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
 
     /// Starts delivering to an authorized subscriber, unless another key owns the subscription.
     fn attach(&mut self, group: GroupId, subscriber: &mut Subscriber) {
-        let (consumer, wake) = (subscriber.consumer.clone(), Arc::new(Notify::new()));
-        let (peer, is_shared) = (
-            consumer.peer().and_then(|peer| peer.key()),
-            group == SHARED_GROUP,
-        );
+        let consumer = subscriber.consumer.clone();
+        let wake = Arc::new(Notify::new());
+        let peer = consumer.peer().and_then(|peer| peer.key());
+        let is_shared = group == SHARED_GROUP;
         let attachment = Attachment {
             group,
             connection: self.hasher.hash_one(consumer.id()),

@@ -168,7 +168,8 @@ impl<C: Codec> QueueState<C> {
     /// Adds a stored message to the groups that still hold it. Call this in order, after the
     /// subscriptions are restored.
     pub(crate) fn restore(&mut self, entry: IndexEntry) {
-        let (seq, mut row) = (entry.seq, self.log.stored_row(&entry));
+        let seq = entry.seq;
+        let mut row = self.log.stored_row(&entry);
         for group in self.groups.values_mut() {
             if group.is_waiting(seq, &row) {
                 group.add(row.size);
@@ -229,7 +230,8 @@ impl<C: Codec> QueueState<C> {
         if (sequence.as_ref()).is_some_and(|sequence| self.producers.contains(sequence)) {
             return Ok(());
         }
-        let (seq, mut row) = (self.log.next_seq, self.log.new_row(&message));
+        let seq = self.log.next_seq;
+        let mut row = self.log.new_row(&message);
         let mut matching = std::mem::take(&mut self.matching);
         let groups = self.groups.iter();
         matching.extend(groups.filter_map(|(id, group)| group.matches(seq, &row).then_some(*id)));

@@ -28,7 +28,8 @@ async fn with_queue(
     test: impl AsyncFnOnce(&Queue, &str),
 ) {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-    let (listener, identity) = (runtime.listener(), Identity::generate().unwrap());
+    let listener = runtime.listener();
+    let identity = Identity::generate().unwrap();
     let key = identity.fingerprint().unwrap();
     let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
     let binding = listener
@@ -40,7 +41,8 @@ async fn with_queue(
     let store = Arc::<MemoryStore>::clone(store);
     let queue = Queue::new("/jobs", kind, QueueLimits::default(), store);
     let acceptor = listener.acceptor(queue.path()).unwrap();
-    let (stop_endpoint, stop_queue) = (CancellationToken::new(), CancellationToken::new());
+    let stop_endpoint = CancellationToken::new();
+    let stop_queue = CancellationToken::new();
     let test = async {
         timeout(TIMEOUT, Box::pin(test(&queue, &url)))
             .await
@@ -90,7 +92,8 @@ async fn receive(consumer: &QueueConsumer, payload: &str) -> weida::Message {
 
 #[tokio::test]
 async fn only_unacknowledged_messages_survive_a_restart() {
-    let (store, client) = (Arc::default(), Client::new());
+    let store = Arc::default();
+    let client = Client::new();
     with_queue(QueueKind::Shared, &store, async |queue, url| {
         let producer = client.runtime.queue_producer(client.tls.clone());
         producer.connect(url).await.unwrap();
@@ -130,7 +133,8 @@ async fn only_unacknowledged_messages_survive_a_restart() {
 
 #[tokio::test]
 async fn durable_subscription_collects_messages_across_a_restart() {
-    let (store, client) = (Arc::default(), Client::new());
+    let store = Arc::default();
+    let client = Client::new();
     with_queue(QueueKind::Subscriptions, &store, async |queue, url| {
         let early = queue.enqueue(Message::new("a", "early")).await;
         assert_eq!(early, Err(OfferError::NoSubscription));
@@ -198,7 +202,8 @@ async fn worker_that_exits_after_each_job_does_every_job_once() {
 
 #[tokio::test]
 async fn workers_with_one_key_share_a_queue() {
-    let (first, mut second) = (Client::new(), Client::new());
+    let first = Client::new();
+    let mut second = Client::new();
     second.tls = first.tls.clone();
     with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
         queue.enqueue(Message::new("", "held")).await.unwrap();
@@ -217,7 +222,8 @@ async fn workers_with_one_key_share_a_queue() {
 
 #[tokio::test]
 async fn replaced_consumer_waits_as_a_standby_and_can_delete_its_subscription() {
-    let (first, mut second) = (Client::new(), Client::new());
+    let first = Client::new();
+    let mut second = Client::new();
     second.tls = first.tls.clone();
     with_queue(
         QueueKind::Subscriptions,
@@ -250,7 +256,9 @@ async fn replaced_consumer_waits_as_a_standby_and_can_delete_its_subscription() 
 
 /// Forwards the datagrams of one client, and drops every 20th of the server's.
 async fn lossy_relay(socket: UdpSocket, server: SocketAddr) {
-    let (mut buffer, mut client, mut count) = (vec![0; 1 << 16], server, 0);
+    let mut buffer = vec![0; 1 << 16];
+    let mut client = server;
+    let mut count = 0;
     loop {
         let (len, from) = socket.recv_from(&mut buffer).await.unwrap();
         if from != server {
@@ -334,11 +342,14 @@ async fn consumers_that_follow_each_other_on_one_connection_keep_the_order() {
 /// A queue finds a subscription in this way if it is older than the queue.
 #[tokio::test]
 async fn consumer_that_is_found_by_its_credit_keeps_its_tag() {
-    let (server, client) = (Client::new(), Client::new());
-    let (listener, identity) = (server.runtime.listener(), Identity::generate().unwrap());
+    let server = Client::new();
+    let client = Client::new();
+    let listener = server.runtime.listener();
+    let identity = Identity::generate().unwrap();
     let key = identity.fingerprint().unwrap();
     let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), ServerTls::new(identity));
-    let (binding, acceptor) = (binding.await.unwrap(), listener.acceptor("/jobs").unwrap());
+    let binding = binding.await.unwrap();
+    let acceptor = listener.acceptor("/jobs").unwrap();
     let url = format!("weida://{key}@{}/jobs", binding.local_addr());
     let consumer = client.consume(&url, None).await;
     let grant = loop {
@@ -354,7 +365,8 @@ async fn consumer_that_is_found_by_its_credit_keeps_its_tag() {
 
 #[tokio::test]
 async fn resend_is_recognized_after_its_original_was_consumed_and_after_a_restart() {
-    let (store, client) = (Arc::default(), Client::new());
+    let store = Arc::default();
+    let client = Client::new();
     let key = client.tls.identity.as_ref().unwrap().fingerprint().unwrap();
     for stored in [1, 2] {
         with_queue(QueueKind::Shared, &store, async |queue, url| {
@@ -384,7 +396,8 @@ async fn resend_is_recognized_after_its_original_was_consumed_and_after_a_restar
 #[tokio::test]
 async fn blocking_clients_produce_and_consume() {
     with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
-        let (url, tls) = (url.to_owned(), Client::new().tls);
+        let url = url.to_owned();
+        let tls = Client::new().tls;
         let program = std::thread::spawn(move || {
             let runtime = weida::blocking::Runtime::new(RuntimeConfig::default())?;
             let producer = runtime.queue_producer(tls.clone());

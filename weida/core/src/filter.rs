@@ -155,7 +155,8 @@ pub fn matches(topic: &str, filter: &str) -> bool {
     if filter.is_empty() {
         return true;
     }
-    let (mut topic, mut filter) = (Some(topic), Some(filter));
+    let mut topic = Some(topic);
+    let mut filter = Some(filter);
     loop {
         let Some(rest_of_filter) = filter else {
             return topic.is_none();

@@ -201,7 +201,8 @@ pub fn datagrams(data: &[u8]) {
 
 /// Decodes datagram records. The flag is `true` if the stream is truncated or invalid.
 fn decode_records<'a>(reads: impl Iterator<Item = &'a [u8]>) -> (Vec<Bytes>, bool) {
-    let (mut decoder, mut decoded) = (DatagramRecords::default(), Vec::new());
+    let mut decoder = DatagramRecords::default();
+    let mut decoded = Vec::new();
     for read in reads {
         decoder.feed(read);
         loop {

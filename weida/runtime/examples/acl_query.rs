@@ -29,11 +29,9 @@ async fn serve_queries(replier: &Replier, allowed: &AccessCheck) -> Result<()> {
 /// Runs an authorized and an unauthorized client. Returns the reply that each one got and the
 /// number of messages published to it.
 pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
-    let (server, authorized, unauthorized) = (
-        Identity::generate()?,
-        Identity::generate()?,
-        Identity::generate()?,
-    );
+    let server = Identity::generate()?;
+    let authorized = Identity::generate()?;
+    let unauthorized = Identity::generate()?;
     let authorized_key = authorized.fingerprint()?;
     let allowed: AccessCheck = Arc::new(move |peer| peer == Some(authorized_key));
 

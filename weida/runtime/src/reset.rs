@@ -147,7 +147,8 @@ mod tests {
             key.sign(id, &mut token);
             key.verify(id, &token).is_ok()
         };
-        let (suppression, mut ids) = (key.suppression(), key.ids());
+        let suppression = key.suppression();
+        let mut ids = key.ids();
         let old = ids.generate_cid();
         suppression.set(true);
         assert!(!sign(&old));

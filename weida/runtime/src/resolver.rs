@@ -431,7 +431,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_address_costs_one_attempt_timeout() {
-        let (exec, both) = (exec(), [addr(1), addr(2)]);
+        let exec = exec();
+        let both = [addr(1), addr(2)];
         let started = tokio::time::Instant::now();
         let timeout = Duration::from_millis(250);
         let reached = dial_in_order(&exec, &both, timeout, |to| async move {
@@ -446,7 +447,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn last_address_has_no_attempt_timeout() {
-        let (exec, one) = (exec(), [addr(1)]);
+        let exec = exec();
+        let one = [addr(1)];
         let timeout = Duration::from_millis(250);
         let reached = dial_in_order(&exec, &one, timeout, |to| async move {
             tokio::time::sleep(timeout * 20).await;
@@ -458,7 +460,8 @@ mod tests {
     #[tokio::test]
     async fn next_address_is_tried_unless_the_key_is_untrusted() {
         let timeout = Duration::from_millis(250);
-        let (exec, both) = (exec(), [addr(1), addr(2)]);
+        let exec = exec();
+        let both = [addr(1), addr(2)];
         let reached = dial_in_order(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 return Err(Error::Tls("refused".into()));

@@ -53,7 +53,8 @@ impl Adapter for Amqp091Broker {
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (amqp, section) = (&mut instance.options.amqp, &instance.section);
+        let amqp = &mut instance.options.amqp;
+        let section = &instance.section;
         let sasl = match amqp.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => Sasl::Plain,
             Mechanism::External => Sasl::External,
@@ -132,7 +133,8 @@ impl Adapter for Amqp091Broker {
         out: &mut Diagnostics,
     ) -> SinkCaps {
         sink.check(cx.section, out);
-        let (exchange, mut losses) = (sink.exchange_name(), Vec::new());
+        let exchange = sink.exchange_name();
+        let mut losses = Vec::new();
         if !sink.mandatory {
             let detail = "the broker discards a message that reaches no queue";
             losses.push(LossDescription::new("not-mandatory", detail));
@@ -163,7 +165,8 @@ impl Adapter for Amqp091Broker {
         _caps: &SourceCaps,
         sink: &SinkConfig,
     ) -> Option<Subscriptions> {
-        let (exchange, queue) = (sink.exchange_name(), source.queue_name());
+        let exchange = sink.exchange_name();
+        let queue = source.queue_name();
         let mut bindings = [source.bindings(), sink.bindings()].concat();
         bindings.retain(|binding| {
             *binding.exchange == *exchange
@@ -250,7 +253,9 @@ fn connector_config(
     spec: &ComponentSpec<Amqp091Broker>,
     cx: Option<&ComponentContext>,
 ) -> ConnectorConfig {
-    let (instance, sources, sinks) = (spec.instance(), spec.sources.iter(), spec.sinks.iter());
+    let instance = spec.instance();
+    let sources = spec.sources.iter();
+    let sinks = spec.sinks.iter();
     let sources = sources.map(|end| {
         let mut config = end.config.clone();
         let is_default = !end.section.has("queue");

@@ -130,7 +130,8 @@ fn options(
     table: &mut Table,
     notes: &mut Vec<String>,
 ) -> Result<(), ShovelError> {
-    let (is_091, has_tls) = (protocol == Protocol::Amqp091, uri.url.tls);
+    let is_091 = protocol == Protocol::Amqp091;
+    let has_tls = uri.url.tls;
     for (name, value) in parameters(uri.query) {
         let number = value.parse::<u64>().ok().filter(|number| *number > 0);
         let (new, value) = match (name, &*value, number) {

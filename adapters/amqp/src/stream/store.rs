@@ -157,7 +157,8 @@ pub(crate) struct PositionWriter {
 impl PositionWriter {
     /// Runs until the [`StreamPosition`] is dropped and its last value is written.
     pub(crate) async fn run(mut self) {
-        let (configured, mut has_failed) = (self.configured, false);
+        let configured = self.configured;
+        let mut has_failed = false;
         while self.changes.changed().await.is_ok() {
             let position = *self.changes.borrow_and_update();
             let row = position.map(|position| PositionRow {

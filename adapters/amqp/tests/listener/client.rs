@@ -322,7 +322,8 @@ impl Client {
         let Some((Performative::Transfer(first), payload)) = transfer else {
             panic!("no message");
         };
-        let (mut encoded, mut more) = (BytesMut::from(&payload[..]), first.more);
+        let mut encoded = BytesMut::from(&payload[..]);
+        let mut more = first.more;
         while more {
             let next = self.wait(|frame| matches!(frame, Performative::Transfer(_)));
             let Some((Performative::Transfer(next), payload)) = next.await else {

@@ -101,12 +101,14 @@ impl Harness {
         cx: ComponentContext,
         config: Config,
     ) -> Self {
-        let (users, security) = (Users::new(&[("ann", "pw")]), Arc::clone(cx.security()));
+        let users = Users::new(&[("ann", "pw")]);
+        let security = Arc::clone(cx.security());
         security.set_authenticator(Arc::new(users.clone()));
         let server = Server::new(config, &cx).unwrap();
         let access = server.access();
         let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());
+        let addr = socket.local_addr().unwrap();
+        let socket = socket.into_std().unwrap();
         let metrics = Arc::clone(server.metrics());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();

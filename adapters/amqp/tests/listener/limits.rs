@@ -69,7 +69,8 @@ async fn connections_are_limited_per_principal() {
     config.listener.options.amqp.max_connections_per_principal = Count::new(2);
     let harness = Harness::start(route_table(), config).await;
     let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
-    let (first, _second) = (ann().await.unwrap(), ann().await.unwrap());
+    let first = ann().await.unwrap();
+    let _second = ann().await.unwrap();
     assert_eq!(
         ann().await.err().as_deref(),
         Some("amqp:resource-limit-exceeded")

@@ -221,10 +221,8 @@ async fn releasing_or_detaching_does_not_count_as_an_attempt() {
 #[tokio::test]
 async fn receiver_that_settles_nothing_does_not_stall_the_other_links() {
     let route_table = MemoryRouteTable::new();
-    let (slow, fast) = (
-        route_table.add_egress("slow", 8),
-        route_table.add_egress("fast", 8),
-    );
+    let slow = route_table.add_egress("slow", 8);
+    let fast = route_table.add_egress("fast", 8);
     let routes = [("slow", Pattern::Pull), ("fast", Pattern::Pull)];
     let harness = Harness::start(route_table, config(&routes)).await;
     let mut client = Client::connect(harness.addr).await;

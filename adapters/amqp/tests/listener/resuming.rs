@@ -401,7 +401,8 @@ async fn released_messages_are_redelivered() {
         }
     };
     let read = async {
-        let (mut seen, mut accepted) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        let mut accepted = BTreeSet::new();
         while accepted.len() < TOTAL_MESSAGES {
             let (id, message) = client.receive().await;
             let number = payload(&message)[0];

@@ -30,7 +30,8 @@ async fn message_is_delivered_when_any_subscriber_accepts_its_copy() {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
-    let (mut first, mut second) = (subscribe(&harness, 9).await, subscribe(&harness, 9).await);
+    let mut first = subscribe(&harness, 9).await;
+    let mut second = subscribe(&harness, 9).await;
 
     // Only the subscriber that releases its copy gets it again.
     let outcome = out.push(envelope("1"));
@@ -78,7 +79,8 @@ async fn full_subscriber_holds_up_the_others_for_a_limited_time() {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
-    let (_stalled, mut reader) = (subscribe(&harness, 0).await, subscribe(&harness, 99).await);
+    let _stalled = subscribe(&harness, 0).await;
+    let mut reader = subscribe(&harness, 99).await;
     // 32 of these fill a subscriber.
     let large = "x".repeat(63 << 10);
     for number in 0..40 {
@@ -103,7 +105,8 @@ async fn subscribers_of_a_connection_share_a_budget_that_counts_headers() {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
-    let (mut stalled, mut reader) = (subscribe(&harness, 0).await, subscribe(&harness, 99).await);
+    let mut stalled = subscribe(&harness, 0).await;
+    let mut reader = subscribe(&harness, 99).await;
     for handle in 1..8 {
         stalled.receiver_of(handle, topic()).await.unwrap();
     }
@@ -140,7 +143,8 @@ async fn copy_that_keeps_returning_is_resent_with_a_growing_delay() {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
-    let (mut failing, _other) = (subscribe(&harness, 9).await, subscribe(&harness, 9).await);
+    let mut failing = subscribe(&harness, 9).await;
+    let _other = subscribe(&harness, 9).await;
     let outcome = out.push(envelope("1"));
     let (mut id, _) = failing.receive().await;
     for millis in [0, 100, 200] {

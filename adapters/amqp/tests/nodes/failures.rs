@@ -45,7 +45,8 @@ async fn sink_reconnects_after_the_idle_timeout() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 1);
     let broker = Broker::start().await;
-    let (sinks, start) = (vec![sink(Pattern::Pull)], Instant::now());
+    let sinks = vec![sink(Pattern::Pull)];
+    let start = Instant::now();
     let harness = Harness::start_with(route_table, &broker, vec![], sinks, |config| {
         config.amqp.idle_timeout = Time::new(IDLE.as_secs() * 1000)
     });

@@ -16,7 +16,8 @@ use crate::harness::{Harness, TIMEOUT, envelope, route, sink, source};
 type Response = fn(&mut Source);
 
 async fn start(config: NodeSource) -> (Broker, Harness) {
-    let (route_table, broker) = (MemoryRouteTable::new(), Broker::start().await);
+    let route_table = MemoryRouteTable::new();
+    let broker = Broker::start().await;
     route_table.add_ingress("in", Outcome::Receipt);
     let harness = Harness::start(route_table, &broker, vec![config], vec![]);
     (broker, harness)
@@ -78,7 +79,8 @@ async fn route_that_accepts_loss_leaves_no_subscription_behind() {
 
 #[tokio::test]
 async fn unconfirmed_filter_stops_the_route_before_it_grants_credit() {
-    let (mut config, name) = (source(Pattern::Push), "apache.org:selector-filter:string");
+    let mut config = source(Pattern::Push);
+    let name = "apache.org:selector-filter:string";
     let selector = Argument::Text("region = 'eu'".into());
     config.from.filters.insert(name.into(), selector);
     let (broker, harness) = start(config).await;
@@ -118,7 +120,8 @@ async fn message_keeps_its_topic_its_group_and_its_loop_marks() {
 
 #[tokio::test]
 async fn only_allowed_commands_reach_the_broker() {
-    let (route_table, broker) = (MemoryRouteTable::new(), Broker::start().await);
+    let route_table = MemoryRouteTable::new();
+    let broker = Broker::start().await;
     let probe = route_table.add_egress("out", 16);
     let mut config = sink(Pattern::Pull);
     config.to.allow_headers = vec!["_AMQ_LVQ*".into()];

@@ -146,7 +146,8 @@ async fn route_that_names_a_queue_asks_for_one_and_refuses_a_topic() {
         let route_table = MemoryRouteTable::new();
         route_table.add_ingress("in", Outcome::Receipt);
         route_table.add_egress("out", 16);
-        let (mut source, mut sink) = (source(Pattern::Push), sink(Pattern::Pull));
+        let mut source = source(Pattern::Push);
+        let mut sink = sink(Pattern::Pull);
         (source.from.queue, sink.to.queue) = (Some("orders".into()), Some("orders".into()));
         let (sources, sinks) = match route {
             "in" => (vec![source], vec![]),

@@ -165,7 +165,9 @@ async fn more_requesters_than_channels_get_their_replies() {
         let mut peer = broker.accept().await;
         let (link, _) = peer.accept_next_link().await;
         let mut send_requests = async |accepts_links: bool, requesters: usize| {
-            let (mut unsent, mut settled, mut replied) = (0..requesters, 0, 0);
+            let mut unsent = 0..requesters;
+            let mut settled = 0;
+            let mut replied = 0;
             while settled < requesters {
                 while peer.machine.credit(link) > 0
                     && let Some(nth) = unsent.next()
@@ -218,7 +220,8 @@ async fn undelivered_replies_apply_backpressure() {
     config.from.credit = Count::new(2);
     config.route.delivery = DeliveryClass::AtMostOnce;
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
-    let (mut sent, mut reply_links) = (0, Vec::new());
+    let mut sent = 0;
+    let mut reply_links = Vec::new();
     // Each reply needs a link, and no `attach` gets a response.
     let fifth = async {
         while reply_links.len() < 5 {

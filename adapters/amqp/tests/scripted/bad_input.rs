@@ -57,7 +57,8 @@ async fn deeply_nested_tables_are_forwarded_as_bytes() {
                 "{depth}"
             );
         }
-        let (one, other) = (probe.next().await, probe.next().await);
+        let one = probe.next().await;
+        let other = probe.next().await;
         assert_eq!(
             one.headers.get("h") == other.headers.get("h"),
             is_bytes,

@@ -48,8 +48,8 @@ pub(crate) async fn serve(
 ) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        let (ready, rejects_connections) =
-            (ready.clone(), rejects_connections.load(Ordering::SeqCst));
+        let ready = ready.clone();
+        let rejects_connections = rejects_connections.load(Ordering::SeqCst);
         connections.spawn(async move {
             stream.set_nodelay(true).ok()?;
             let mut peer = Peer {

@@ -129,7 +129,8 @@ impl Harness {
 
     /// Like [`with_sink`](Self::with_sink), with a second route, `other`, to the same exchange.
     pub(crate) async fn with_two_sinks() -> (Self, [SourceHandle; 2]) {
-        let (route_table, mut config) = (retrying_route(), sink_config());
+        let route_table = retrying_route();
+        let mut config = sink_config();
         add_retrying_route(&route_table, "other");
         let mut other = config.1[0].clone();
         other.route.id = RouteId::new("other");
@@ -148,7 +149,8 @@ impl Harness {
 
     /// Starts a request route whose replies use an exclusive queue.
     pub(crate) async fn requesting() -> (Self, EgressProbe) {
-        let (route_table, mut config) = (MemoryRouteTable::new(), Endpoints::default());
+        let route_table = MemoryRouteTable::new();
+        let mut config = Endpoints::default();
         let probe = route_table.add_egress("r", 1);
         let route = Route {
             delivery: DeliveryClass::AtMostOnce,
@@ -207,7 +209,8 @@ impl Harness {
         };
         let connector = Connector::new(config, &cx).unwrap();
         let metrics = Arc::clone(connector.metrics());
-        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
         let (ready, peers) = mpsc::channel(1);
         let token = stop.clone();
         let rejects_connections = Arc::default();

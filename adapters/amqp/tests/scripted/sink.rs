@@ -51,7 +51,8 @@ async fn serve(
     source: &mut SourceHandle,
     reject: impl Fn(&Message) -> Option<(u16, String)>,
 ) -> (Vec<String>, usize) {
-    let (mut accepted, mut closed) = (Vec::new(), 0);
+    let mut accepted = Vec::new();
+    let mut closed = 0;
     let broker = async {
         let mut nth = 0;
         loop {
@@ -297,7 +298,8 @@ async fn serve_poison(
     slow_in_flight: Arc<AtomicBool>,
     route_table: MemoryRouteTable,
 ) {
-    let (mut has_poison, mut has_slow) = (false, false);
+    let mut has_poison = false;
+    let mut has_slow = false;
     while !(has_poison && slow_in_flight.load(Ordering::SeqCst)) {
         if !peer.is_idle().await {
             let is_poison = peer.next_message().await.body == "poison";
@@ -318,10 +320,12 @@ async fn poison_message_does_not_dead_letter_messages_of_other_routes() {
     let (mut harness, [mut source, mut other]) = Harness::with_two_sinks().await;
     push_all(&mut source, [message("a", "poison")]);
     push_all(&mut other, [message("b", "slow")]);
-    let (slow_in_flight, mut peers) = (Arc::default(), JoinSet::new());
+    let slow_in_flight = Arc::default();
+    let mut peers = JoinSet::new();
     let broker = async {
         loop {
-            let (peer, route_table) = (harness.next_peer().await, harness.route_table.clone());
+            let peer = harness.next_peer().await;
+            let route_table = harness.route_table.clone();
             peers.spawn(serve_poison(peer, Arc::clone(&slow_in_flight), route_table));
         }
     };
@@ -342,7 +346,8 @@ async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() 
     assert_next_bodies(&mut harness.next_peer().await, &["0"]).await;
     // The two connections open in any order. The route's dedicated connection is the one that gets
     // the message.
-    let (mut shared, mut dedicated) = (harness.next_peer().await, harness.next_peer().await);
+    let mut shared = harness.next_peer().await;
+    let mut dedicated = harness.next_peer().await;
     let find_dedicated = async {
         while dedicated.is_idle().await {
             std::mem::swap(&mut shared, &mut dedicated);

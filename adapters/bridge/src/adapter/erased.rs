@@ -692,7 +692,8 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> Option<(Box<dyn DynInstance>, InstanceCaps)> {
-        let (common, options) = (reader.read(out), reader.read(out));
+        let common = reader.read(out);
+        let options = reader.read(out);
         let mut instance = Instance::<A> {
             name,
             common: common?,

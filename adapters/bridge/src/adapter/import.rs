@@ -111,7 +111,8 @@ impl Conversion {
         }
         base.truncate(MAX_NAME_BYTES);
         let base = base.trim_end_matches('-');
-        let (mut name, mut number) = (base.to_owned(), 1);
+        let mut name = base.to_owned();
+        let mut number = 1;
         while self.names.contains(&name) {
             number += 1;
             name = format!("{base}-{number}");

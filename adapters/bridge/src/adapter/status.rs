@@ -365,7 +365,8 @@ mod tests {
     fn broker_has_the_state_of_its_worst_connection() {
         let scope = MetricsScope::default();
         let status = BrokerStatus::new(&scope);
-        let (first, second) = (status.connection(), status.connection());
+        let first = status.connection();
+        let second = status.connection();
         first.set_connected(Some("5".into()));
         second.set(BrokerState::Broken, Some("wrong password".into()));
         assert_eq!(status.snapshot().reason.as_deref(), Some("wrong password"));
@@ -390,7 +391,8 @@ mod tests {
             connection.set_connected(None);
             connection
         };
-        let (first, second) = (connect("a", true), connect("b", true));
+        let first = connect("a", true);
+        let second = connect("b", true);
         assert_eq!(status.preferred_address().as_deref(), Some("a"));
         drop(first);
         drop(second);

@@ -43,7 +43,8 @@ impl ReplicatedLog for MemoryLog {
     fn bounds(&self) -> BoxFuture<'_, Result<Range<u64>, LogError>> {
         Box::pin(async move {
             let records = self.0.lock();
-            let (first, end) = (records.by_number.keys().next(), records.last + 1);
+            let first = records.by_number.keys().next();
+            let end = records.last + 1;
             Ok(first.copied().unwrap_or(end)..end)
         })
     }

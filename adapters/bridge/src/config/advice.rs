@@ -183,7 +183,8 @@ pub(super) fn misplaced(
     section: &Section,
     known: &[KnownKey],
 ) -> Option<String> {
-    let (protocol, section) = (section.protocol, &*section.kind);
+    let protocol = section.protocol;
+    let section = &*section.kind;
     let is_end = |table: &str| table.starts_with("route.");
     // The protocol of one end of a route does not constrain the other end.
     let protocol_at = |target: &str| protocol.filter(|_| !is_end(section) || !is_end(target));
@@ -215,7 +216,8 @@ pub(super) fn misplaced(
             targets.retain(is_near);
         }
     }
-    let (mut suggestions, mut otherwise) = (Vec::new(), "");
+    let mut suggestions = Vec::new();
+    let mut otherwise = "";
     for KnownKey { table, .. } in targets.iter().copied() {
         let is_repeated = matching().any(|known| known.table == *table && known.repeated);
         let nest = |inner: String, key: &str| format!("{key} = {{ {inner} }}");

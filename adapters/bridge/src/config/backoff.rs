@@ -155,7 +155,8 @@ mod tests {
     #[test]
     fn the_same_generator_gives_the_same_delays() {
         let delays = |seed| {
-            let (mut backoff, mut rng) = (Backoff::default(), StdRng::seed_from_u64(seed));
+            let mut backoff = Backoff::default();
+            let mut rng = StdRng::seed_from_u64(seed);
             (0..8).map(|_| backoff.next(&mut rng)).collect::<Vec<_>>()
         };
         assert_eq!(delays(5), delays(5));

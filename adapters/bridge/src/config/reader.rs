@@ -35,7 +35,8 @@ impl Reader {
 
     /// Marks keys as known, because the caller reads them in another way.
     pub fn skip(&mut self, keys: &[&'static str]) {
-        let (fields, table) = (&mut self.progress.get_mut().fields, &*self.section.table);
+        let fields = &mut self.progress.get_mut().fields;
+        let table = &*self.section.table;
         fields.entry(id(table)).or_default().extend(keys);
     }
 

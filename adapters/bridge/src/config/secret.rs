@@ -21,7 +21,8 @@ type SecretText = Arc<Zeroizing<String>>;
 static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
 
 fn register(text: Zeroizing<String>) -> SecretText {
-    let (text, mut known) = (Arc::new(text), KNOWN.lock());
+    let text = Arc::new(text);
+    let mut known = KNOWN.lock();
     known.retain(|text| text.strong_count() > 0);
     known.push(Arc::downgrade(&text));
     text
@@ -104,7 +105,8 @@ impl Secret {
         let Some(file) = &self.file else {
             return self.clone();
         };
-        let (result, mut last_read) = (read(&file.path), file.last_read.lock());
+        let result = read(&file.path);
+        let mut last_read = file.last_read.lock();
         let had_failed = std::mem::replace(&mut last_read.has_failed, result.is_err());
         match result {
             Ok(text) if text == *last_read.text => {}
@@ -196,7 +198,8 @@ pub(super) fn resolve(
     context: &Context,
     out: &mut Diagnostics,
 ) -> Option<Secret> {
-    let (first, entry) = (forms.first()?, forms.last()?);
+    let first = forms.first()?;
+    let entry = forms.last()?;
     let key = Location {
         secret: true,
         ..Location::new(&entry.origin, join(path, &entry.key))

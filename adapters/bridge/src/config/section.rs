@@ -130,7 +130,8 @@ impl Section {
     /// Returns the files that the `*_file` keys of this table and its nested tables name.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
-        let (mut tables, mut files) = (vec![&*self.table], Vec::new());
+        let mut tables = vec![&*self.table];
+        let mut files = Vec::new();
         while let Some(table) = tables.pop() {
             for entry in &table.entries {
                 tables.extend(entry.node.table().map(|table| &**table));
@@ -294,7 +295,8 @@ impl Section {
 fn values(table: &Table, path: &str) -> Vec<(Location, serde_json::Value)> {
     let mut found = Vec::new();
     for entry in &table.entries {
-        let (path, items) = (join(path, &entry.key), entry.node.items());
+        let path = join(path, &entry.key);
+        let items = entry.node.items();
         if let Some(inner) = entry.node.table() {
             found.extend(values(inner, &path));
         } else if !items.is_empty() && entry.node.tables().count() == items.len() {

@@ -11,7 +11,8 @@ use super::{Context, Diagnostics, Document, Section};
 /// Panics if the text is not valid TOML.
 #[must_use]
 pub fn section(toml: &str) -> Section {
-    let (path, mut out) = (Path::new("test.toml"), Diagnostics::default());
+    let path = Path::new("test.toml");
+    let mut out = Diagnostics::default();
     let mut document = Document::new(path);
     document.add_file(path, toml.as_bytes(), &mut out);
     assert!(out.is_empty(), "{}", out.to_text(false));

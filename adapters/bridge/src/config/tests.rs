@@ -63,10 +63,8 @@ fn all_missing_keys_are_reported_unless_misspelled_or_invalid() {
 
 #[test]
 fn structs_share_a_table() {
-    let (mut reader, mut out) = (
-        section("url = 'a'\nname = 'b'\nwindow = 2").reader(),
-        Diagnostics::default(),
-    );
+    let mut reader = section("url = 'a'\nname = 'b'\nwindow = 2").reader();
+    let mut out = Diagnostics::default();
     assert_eq!(*reader.read::<Required>(&mut out).unwrap().url, ["a"]);
     assert_eq!(reader.read::<Optional>(&mut out).unwrap().window.get(), 2);
     reader.finish(&mut out);
@@ -167,7 +165,8 @@ fn diagnostics_beyond_the_limit_are_only_counted() {
 
 #[test]
 fn excerpt_counts_characters_and_has_no_control_characters() {
-    let (path, mut out) = (Path::new("a.toml"), Diagnostics::default());
+    let path = Path::new("a.toml");
+    let mut out = Diagnostics::default();
     Document::new(path).add_file(path, "\r\n'ä' = '\x1b[2J'".as_bytes(), &mut out);
     assert_eq!((out.entries()[0].line, out.entries()[0].col), (2, 8));
     assert!(!out.to_text(false).contains('\x1b'));
@@ -216,7 +215,8 @@ fn sizes_and_durations_need_a_unit() {
 #[test]
 fn only_regular_files_within_the_limit_are_read() {
     let folder = tempfile::tempdir().unwrap();
-    let (pipe, file) = (folder.path().join("pipe"), folder.path().join("file"));
+    let pipe = folder.path().join("pipe");
+    let file = folder.path().join("file");
     assert!(
         std::process::Command::new("mkfifo")
             .arg(&pipe)

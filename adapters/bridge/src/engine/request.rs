@@ -206,9 +206,11 @@ impl Drop for OpenRequest {
 
 impl OpenRequests {
     pub(crate) fn start(&mut self, ends: &RouteEnds, mut message: PendingMessage) {
-        let (engine, recalled) = (ends.engine().clone(), Arc::clone(&self.recalled));
+        let engine = ends.engine().clone();
+        let recalled = Arc::clone(&self.recalled);
         let service = engine.lock().requests.clone();
-        let (verdict, span) = (message.verdict.take(), message.span.take());
+        let verdict = message.verdict.take();
+        let span = message.span.take();
         let cancelled = match message.envelope.redeliverable {
             true => Outcome::Unavailable,
             false => Outcome::Dropped(DropCause::Expired),

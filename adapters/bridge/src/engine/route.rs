@@ -257,7 +257,8 @@ impl Route {
     }
 
     fn to_source_syntax(&self, name: &str) -> Option<String> {
-        let (source, destination) = (self.source_syntax.unbounded(), self.topic.syntax());
+        let source = self.source_syntax.unbounded();
+        let destination = self.topic.syntax();
         if self.topic_mapping == TopicMapping::Reversible {
             return destination.unbounded().name_to(&source, name).ok();
         }
@@ -283,7 +284,8 @@ impl Route {
         render: impl FnOnce(&Captures<'_>) -> Result<T, NameError>,
     ) -> Result<T, NameError> {
         let topic = &envelope.topic;
-        let (mut syntax, mut name) = (topic.syntax(), Cow::Borrowed(topic.as_str()));
+        let mut syntax = topic.syntax();
+        let mut name = Cow::Borrowed(topic.as_str());
         if self.topic_mapping == TopicMapping::NatsServer {
             name = Cow::Owned(nats_server_name(topic, self.source_syntax)?);
             syntax = &WEIDA;

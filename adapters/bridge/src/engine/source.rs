@@ -142,7 +142,8 @@ impl SourceHandle {
     /// [`is_suspended`](Self::is_suspended) changed. Call it again until it returns `Pending`.
     pub fn poll_acks(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) -> Poll<()> {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
-        let (acks_before, backlog_before) = (out.len(), active.backlog.0);
+        let acks_before = out.len();
+        let backlog_before = active.backlog.0;
         let mut admitted = Vec::new();
         let polled = engine.update(|shared, now| {
             shared
@@ -312,7 +313,8 @@ impl SourceHandle {
     /// Reports whether the broker discards the subscription when the source disconnects. The
     /// route's status then says at-most-once, whatever the configuration allows.
     pub fn set_volatile(&self, is_volatile: bool) {
-        let (mut shared, epoch) = (self.ends.engine().lock(), self.ends.epoch());
+        let mut shared = self.ends.engine().lock();
+        let epoch = self.ends.epoch();
         if epoch >= shared.core.epoch() {
             shared.volatile_epoch = is_volatile.then_some(epoch);
         }
@@ -320,7 +322,8 @@ impl SourceHandle {
 
     /// Reports how many messages the source has that its consumers have not acknowledged.
     pub fn set_lag(&self, messages: u64) {
-        let (mut shared, epoch) = (self.ends.engine().lock(), self.ends.epoch());
+        let mut shared = self.ends.engine().lock();
+        let epoch = self.ends.epoch();
         if epoch >= shared.core.epoch() {
             shared.source_lag = Some((epoch, messages));
         }

@@ -85,7 +85,8 @@ impl Headers {
         value: impl AsRef<str>,
         value_type: HeaderType,
     ) -> Result<(), HeadersError> {
-        let (name, value) = (name.as_ref(), value.as_ref());
+        let name = name.as_ref();
+        let value = value.as_ref();
         let got_bytes = self.bytes() + name.len() + value.len() + (self.len() + 1) * OVERHEAD;
         if got_bytes > MAX_HEADERS_BYTES {
             return Err(HeadersError::TooLarge {

@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn recorder_counts_repeated_and_changed_times() {
         let zero = Instant::now();
-        let (mut recorder, mut expected) = (LatencyRecorder::default(), LatencyCounts::default());
+        let mut recorder = LatencyRecorder::default();
+        let mut expected = LatencyCounts::default();
         for times in [[0, 1], [0, 1], [0, 900], [899, 900]] {
             let [start, end] = times.map(Duration::from_millis);
             recorder.record(zero + start, zero + end);

@@ -175,7 +175,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn converts_both_ways_and_clamps() {
-        let (clock, start) = (StoreClock::new(NOW, None, None), Instant::now());
+        let clock = StoreClock::new(NOW, None, None);
+        let start = Instant::now();
         let later = start + Duration::from_millis(2500);
         assert_eq!(clock.millis(later), NOW + 2500);
         assert_eq!(clock.instant(NOW + 2500), later);

@@ -107,7 +107,8 @@ impl MemoryStore {
             }
             after.insert(key, value);
         }
-        let (mut entries, mut bytes) = (state.rows.len() as u64, state.bytes);
+        let mut entries = state.rows.len() as u64;
+        let mut bytes = state.bytes;
         for (key, value) in &after {
             if let Some(old) = state.rows.get(*key) {
                 entries -= 1;

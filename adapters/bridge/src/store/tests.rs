@@ -153,7 +153,8 @@ async fn compare_with_a_map(operations: Vec<(u8, Option<u8>)>) {
             model.insert(one(key), one(value));
         }
     }
-    let (stats, entries) = (store.stats().await.unwrap(), model.len() as u64);
+    let stats = store.stats().await.unwrap();
+    let entries = model.len() as u64;
     assert_eq!((stats.entries, stats.bytes), (entries, entries * 2));
     let rows = store.scan(KeyRange::all(), usize::MAX).await.unwrap();
     assert_eq!(rows, Vec::from_iter(model));

@@ -122,14 +122,17 @@ impl Adapter for HttpBroker {
             routes.push((None, None));
         }
         let pool = ServerPool::new(server.urls.clone(), broker.common.reconnect.into());
-        let (name, drain) = (Arc::clone(&broker.name), spec.settings.drain_timeout);
+        let name = Arc::clone(&broker.name);
+        let drain = spec.settings.drain_timeout;
         let task = Task::new(move |shutdown| async move {
             let mut tasks = TaskScope::new(&shutdown, drain);
             for (route, sink) in routes {
                 let span = error_span!("broker", broker = %name, route = route.map(field::display));
-                let (server, metrics) = (Arc::clone(&server), Arc::clone(&metrics));
+                let server = Arc::clone(&server);
+                let metrics = Arc::clone(&metrics);
                 let mut connector = RouteConnector::new(server, pool.clone(), metrics, sink);
-                let (pool, status) = (pool.clone(), cx.status.connection());
+                let pool = pool.clone();
+                let status = cx.status.connection();
                 let stop = tasks.token().clone();
                 let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };
                 tasks.spawn(run.instrument(span));

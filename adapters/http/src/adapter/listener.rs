@@ -39,7 +39,8 @@ impl Adapter for HttpListener {
         _: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, section) = (&listener.common, &listener.section);
+        let common = &listener.common;
+        let section = &listener.section;
         let mut principals = Vec::new();
         for (index, method) in common.auth.iter().enumerate() {
             match method {
@@ -166,10 +167,8 @@ pub struct ListenerHandle {
 
 impl Component<HttpListener> for ListenerHandle {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, HttpListener>) -> Reload {
-        let (current, next) = (
-            &plan.current.instance().common,
-            &plan.next.instance().common,
-        );
+        let current = &plan.current.instance().common;
+        let next = &plan.next.instance().common;
         let keeps_transport = current.bind == next.bind
             && current.tls.is_some() == next.tls.is_some()
             && current.max_message_bytes == next.max_message_bytes;
@@ -184,7 +183,8 @@ impl Component<HttpListener> for ListenerHandle {
         plan: &ReloadPlan<'_, HttpListener>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        let (state, settings) = (Arc::clone(&self.state), Settings::new(plan.next, &cx)?);
+        let state = Arc::clone(&self.state);
+        let settings = Settings::new(plan.next, &cx)?;
         let files = state.tls.as_ref().zip(settings.config.tls.as_ref());
         let tls = files
             .map(|(tls, files)| tls.prepare_reload(files))

@@ -157,7 +157,8 @@ impl Client {
         token: Option<&Token>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
-        let (target, mut fields) = (request.uri().clone(), self.server.fields());
+        let target = request.uri().clone();
+        let mut fields = self.server.fields();
         let bearer = token.map(|token| format!("Bearer {}", token.secret.expose()));
         if let Some(Ok(mut bearer)) = bearer.map(HeaderValue::try_from) {
             bearer.set_sensitive(true);

@@ -275,7 +275,8 @@ enum InvalidHeader {
 impl SinkConfig {
     /// Splits `path` at the first `?` outside a placeholder. The query may be empty.
     pub(crate) fn path_and_query(&self) -> Option<(&str, &str)> {
-        let (path, mut depth) = (self.path.as_deref()?, 0);
+        let path = self.path.as_deref()?;
+        let mut depth = 0;
         let query = path.bytes().position(|byte| {
             depth += i32::from(byte == b'{') - i32::from(byte == b'}');
             byte == b'?' && depth == 0
@@ -373,7 +374,8 @@ impl Server {
 
     /// Returns the fields that every request has, with the current secrets.
     pub(crate) fn fields(&self) -> Arc<HeaderMap> {
-        let (now, (fields, read_at)) = (Instant::now(), &mut *self.fields.lock());
+        let now = Instant::now();
+        let (fields, read_at) = &mut *self.fields.lock();
         if now >= *read_at + SECRET_MAX_AGE {
             *read_at = now;
             match self.options.header_fields(&self.common) {

@@ -108,7 +108,8 @@ impl Connection {
                     .max_buf_size(MAX_HEAD_BYTES)
                     .serve_connection(TokioIo::new(&mut stream), service)
             );
-            let (mut closing, mut is_closing) = (pin!(this.closing(stop)), false);
+            let mut closing = pin!(this.closing(stop));
+            let mut is_closing = false;
             let mut timed_out = pin!(this.timed_out());
             loop {
                 tokio::select! {
@@ -126,7 +127,8 @@ impl Connection {
             this.count_malformed(&error);
         }
         *this.session.lock() = None;
-        let (mut input, mut output) = (stream.take(LINGER.1), tokio::io::sink());
+        let mut input = stream.take(LINGER.1);
+        let mut output = tokio::io::sink();
         let discard = timeout(LINGER.0, tokio::io::copy(&mut input, &mut output));
         drop(stop.run_until_cancelled(discard).await);
     }
@@ -148,7 +150,8 @@ impl Connection {
 
     async fn timed_out(&self) {
         loop {
-            let (now, deadline) = (Instant::now(), *self.deadline.lock());
+            let now = Instant::now();
+            let deadline = *self.deadline.lock();
             match deadline {
                 Some(deadline) if deadline <= now => return,
                 _ => sleep_until(deadline.unwrap_or(now + IDLE_TIMEOUT)).await,

@@ -141,7 +141,8 @@ impl Connection {
         if is_cross_site(&head.headers) {
             return Err(RequestError::CrossSite);
         }
-        let (name, permissions) = (topic::from_path(head.uri.path())?, &session.permissions);
+        let name = topic::from_path(head.uri.path())?;
+        let permissions = &session.permissions;
         if !permissions.publish.allows(&name) {
             return Err(RequestError::NotAuthorized);
         }
@@ -199,14 +200,16 @@ impl Connection {
         session: &Session,
         mut body: Incoming,
     ) -> Result<(Bytes, Option<BodyReservation<'_>>), RequestError> {
-        let (listener, limit) = (&self.listener, settings.max_body_bytes());
+        let listener = &self.listener;
+        let limit = settings.max_body_bytes();
         if body.size_hint().lower() > limit as u64 {
             return Err(BodyError::TooLarge(limit).into());
         }
         if listener.process.pressure.stops_reading() {
             return Err(RequestError::NoMemory);
         }
-        let (mut payload, mut memory) = (Vec::new(), None::<BodyReservation<'_>>);
+        let mut payload = Vec::new();
+        let mut memory = None::<BodyReservation<'_>>;
         let mut deadline = Instant::now() + settings.handshake_timeout();
         loop {
             let next = timeout_at(deadline, body.frame());
@@ -248,7 +251,8 @@ impl Connection {
         memory: &mut Option<BodyReservation<'a>>,
     ) -> Result<Bytes, RequestError> {
         let counted = body.len().max(FREE_BODY_BYTES);
-        let (mut payload, mut next) = (Vec::new(), Some(Decoder::new(coding, body)));
+        let mut payload = Vec::new();
+        let mut next = Some(Decoder::new(coding, body));
         while let Some(decoder) = next {
             let chunk;
             (chunk, next) = decoder.next().await.map_err(RequestError::Corrupt)?;

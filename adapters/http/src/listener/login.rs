@@ -190,7 +190,8 @@ impl Connection {
         identity: &Identity,
         field: Option<&HeaderValue>,
     ) -> Result<Arc<Session>, LoginFailure> {
-        let (listener, revoked) = (&self.listener, self.revoked.clone());
+        let listener = &self.listener;
+        let revoked = self.revoked.clone();
         let close = move |_| revoked.cancel();
         let revocation = listener
             .process

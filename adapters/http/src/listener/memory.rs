@@ -68,7 +68,8 @@ impl BodyMemory {
     /// Starts to count a body, with no bytes.
     pub(super) fn reserve(&self, principal: Principal, address: IpAddr) -> BodyReservation<'_> {
         let address = (principal.is_anonymous()).then(|| address_group(Some(address)));
-        let (mut state, evicted) = (self.state.lock(), CancellationToken::new());
+        let mut state = self.state.lock();
+        let evicted = CancellationToken::new();
         state.next += 1;
         let number = state.next;
         let body = Body {
@@ -89,7 +90,8 @@ impl BodyMemory {
 impl BodyReservation<'_> {
     /// Adds `bytes`, and evicts other uploads if necessary. Returns `None` if there is no room.
     pub(super) fn grow(&self, bytes: usize, now: Instant) -> Option<()> {
-        let (memory, mut state) = (self.memory, self.memory.state.lock());
+        let memory = self.memory;
+        let mut state = self.memory.state.lock();
         let owner = state.bodies.get(&self.number)?.owner.clone();
         loop {
             let needed = state.used_by(&owner) + bytes;
@@ -98,7 +100,8 @@ impl BodyReservation<'_> {
                 break;
             }
             let candidates = state.bodies.iter().filter_map(|(number, body)| {
-                let (used, idle) = (state.used_by(&body.owner), now - body.progress?);
+                let used = state.used_by(&body.owner);
+                let idle = now - body.progress?;
                 let helps = *number != self.number && (!exceeds_share || body.owner == owner);
                 (helps && (idle >= STALL || used > needed)).then_some((used, idle, *number))
             });
@@ -148,7 +151,8 @@ mod tests {
 
     #[test]
     fn largest_client_and_stalled_uploads_give_way_but_complete_bodies_do_not() {
-        let (memory, now) = (BodyMemory::new(100, 25), Instant::now());
+        let memory = BodyMemory::new(100, 25);
+        let now = Instant::now();
         let upload = |user, now| {
             let body = memory.reserve(Principal::user(user), [192, 0, 2, 1].into());
             body.grow(25, now).map(|()| body)

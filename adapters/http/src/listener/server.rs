@@ -140,7 +140,8 @@ impl ListenerState {
         spec: &ComponentSpec<impl Adapter<Role = ListenerConfig, Source = SourceConfig>>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
-        let (name, settings) = (&spec.instance().name, Settings::new(spec, cx)?);
+        let name = &spec.instance().name;
+        let settings = Settings::new(spec, cx)?;
         let files = settings.config.tls.as_ref();
         let tls = files.map(|files| ServerTls::load(files, &[b"http/1.1"]));
         let scope = cx.metrics.with_label(metrics::label::LISTENER, &**name);
@@ -238,7 +239,8 @@ pub(crate) async fn run(
             Ok((stream, address)) => match state.admission.admit(Some(address.ip())) {
                 Ok(permit) => {
                     accepted.inc();
-                    let (state, stop) = (Arc::clone(&state), tasks.token().clone());
+                    let state = Arc::clone(&state);
+                    let stop = tasks.token().clone();
                     tasks.spawn(connection::serve(state, stream, address, permit, stop));
                 }
                 Err(error) => {

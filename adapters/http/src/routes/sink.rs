@@ -145,7 +145,8 @@ impl RouteSink {
             is_ordered: self.outbox.is_ordered,
         };
         self.handle.set_state(ConnectionState::Connected);
-        let (mut requests, mut received) = (FuturesUnordered::new(), Vec::new());
+        let mut requests = FuturesUnordered::new();
+        let mut received = Vec::new();
         let mut stop = pin!(stop_requested(link));
         loop {
             if requests.is_empty()

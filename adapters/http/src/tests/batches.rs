@@ -58,7 +58,8 @@ async fn failed_batch_keeps_its_order_and_message_keys() {
     let failed = hook.expect("[1,2]").await;
     let first_keys = failed.get("weida-idempotency-keys").unwrap().to_owned();
     failed.respond("503");
-    let (mut numbers, mut keys) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut keys = Vec::new();
     while numbers.len() < 4 {
         let request = hook.next().await;
         numbers.extend(serde_json::from_str::<Vec<u8>>(&request.body).unwrap());

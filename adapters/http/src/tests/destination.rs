@@ -79,7 +79,8 @@ async fn unavailable_server_gets_the_same_key_again_in_order_on_one_connection()
     let mut hook = Webhook::start("").await;
     hook.send("t", &["1", "2"]).await;
     let first = hook.expect("1").await;
-    let (key, peer) = (first.get("idempotency-key").unwrap().to_owned(), first.peer);
+    let key = first.get("idempotency-key").unwrap().to_owned();
+    let peer = first.peer;
     first.respond("500");
     // These are more attempts than a poison message gets.
     for status in ["401", "403", "404", "409", "502", "503", "301", "302"].repeat(3) {
@@ -158,7 +159,8 @@ async fn retry_after_pauses_every_topic() {
     skip(Duration::from_secs(90)).await;
     hook.assert_silent().await;
     skip(Duration::from_secs(30)).await;
-    let (first, second) = (hook.next().await, hook.next().await);
+    let first = hook.next().await;
+    let second = hook.next().await;
     assert_ne!(first.body, second.body);
 }
 

@@ -65,10 +65,8 @@ impl TestListener {
         let signed = table.add_ingress("signed", Outcome::Accepted);
         let requests = table.add_ingress("ask", Outcome::Accepted);
         table.add_ingress("none", Outcome::Filtered);
-        let (cx, users) = (
-            table.context(),
-            Arc::new(Users::new(&[("ann", "secret"), ("b", "b")])),
-        );
+        let cx = table.context();
+        let users = Arc::new(Users::new(&[("ann", "secret"), ("b", "b")]));
         cx.security().set_authenticator(Arc::<Users>::clone(&users));
         let (handle, tasks) = start(&spec, cx).await;
         let address = handle.local_addresses()[0].1.ip().unwrap();
@@ -188,7 +186,8 @@ async fn stalled_upload_of_one_user_leaves_room_for_another() {
     let listener = TestListener::start(keys).await;
     let head =
         |login| format!("POST /in/ann/a HTTP/1.1\r\n{login}content-length: 31457280\r\n\r\n");
-    let (body, mut stalled) = ("x".repeat(30 << 20), Vec::new());
+    let body = "x".repeat(30 << 20);
+    let mut stalled = Vec::new();
     for _ in 0..2 {
         let mut client = listener.connect().await;
         client.write(&(head("") + &body[1..])).await;
@@ -257,7 +256,8 @@ async fn invalid_requests_reach_no_route() {
             .await,
         403
     );
-    let (post, large) = ("POST /in/a HTTP/1.1\r\n", "x".repeat(4 << 20));
+    let post = "POST /in/a HTTP/1.1\r\n";
+    let large = "x".repeat(4 << 20);
     for (request, status) in [
         ("GET /in/a HTTP/1.1\r\n\r\n".to_owned(), 405),
         ("\x16\x03\x01 nonsense\r\n\r\n".to_owned(), 400),
@@ -373,7 +373,8 @@ async fn reload_applies_the_acl_to_open_connections() {
 #[tokio::test]
 async fn slow_clients_are_disconnected() {
     let listener = TestListener::start(ANONYMOUS).await;
-    let (mut head, mut body) = (listener.connect().await, listener.connect().await);
+    let mut head = listener.connect().await;
+    let mut body = listener.connect().await;
     let mut idle = listener.connect().await;
     head.write("POST /in/a HTTP/1.1\r\n").await;
     body.write("POST /in/a HTTP/1.1\r\ncontent-length: 9\r\n\r\nx")
@@ -391,7 +392,8 @@ async fn slow_clients_are_disconnected() {
 #[tokio::test]
 async fn session_limit_counts_only_connections_that_have_logged_in() {
     let listener = TestListener::start("auth = ['password']\nmax_sessions = 1").await;
-    let (_silent, mut first) = (listener.connect().await, listener.connect().await);
+    let _silent = listener.connect().await;
+    let mut first = listener.connect().await;
     assert_eq!(first.post("/in/ann/a", ANN).await, 202);
     assert_eq!(listener.post("/in/ann/a", ANN).await, 503);
     drop(first);
@@ -405,7 +407,8 @@ async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
     let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '30MiB'").await;
     listener.route.hold();
     let request = "POST /in/a HTTP/1.1\r\ncontent-length: 31457280\r\n\r\n".to_owned();
-    let (request, mut clients) = (request + &"x".repeat(30 << 20), Vec::new());
+    let request = request + &"x".repeat(30 << 20);
+    let mut clients = Vec::new();
     for _ in 0..3 {
         clients.push(listener.connect().await);
         clients.last_mut().unwrap().write(&request).await;
@@ -462,7 +465,8 @@ fn gzip(body: &[u8]) -> Vec<u8> {
 }
 
 async fn post_encoded(listener: &TestListener, coding: &str, body: &[u8]) -> u16 {
-    let (mut client, length) = (listener.connect().await, body.len());
+    let mut client = listener.connect().await;
+    let length = body.len();
     let head = format!(
         "POST /in/a HTTP/1.1\r\nhost: x\r\ncontent-encoding: {coding}\r\ncontent-md5: x\r\n\
          content-length: {length}\r\n\r\n"
@@ -474,7 +478,8 @@ async fn post_encoded(listener: &TestListener, coding: &str, body: &[u8]) -> u16
 #[tokio::test]
 async fn compressed_body_arrives_decompressed() {
     let listener = TestListener::start(ANONYMOUS).await;
-    let (body, level) = (b"21.5".repeat(32 << 10), Compression::fast());
+    let body = b"21.5".repeat(32 << 10);
+    let level = Compression::fast();
     for (coding, compressed) in [
         ("gzip", gzip(&body)),
         (
@@ -496,7 +501,8 @@ async fn compressed_body_arrives_decompressed() {
 #[tokio::test]
 async fn body_that_cannot_be_decompressed_within_the_limit_is_refused() {
     let listener = TestListener::start(&format!("{ANONYMOUS}\nmax_message_bytes = '100KiB'")).await;
-    let (limit, small) = (vec![0; 100 << 10], gzip(b"21.5"));
+    let limit = vec![0; 100 << 10];
+    let small = gzip(b"21.5");
     let zlib = read_all(ZlibEncoder::new(&*limit, Compression::fast()));
     for (coding, body, status) in [
         ("gzip", &*gzip(&limit), 202),

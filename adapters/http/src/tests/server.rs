@@ -95,10 +95,11 @@ impl Received {
 }
 
 async fn serve(stream: TcpStream, requests: mpsc::Sender<Received>) -> Option<()> {
-    let (peer, mut stream) = (stream.peer_addr().ok()?, BufReader::new(stream));
+    let peer = stream.peer_addr().ok()?;
+    let mut stream = BufReader::new(stream);
     loop {
-        let (message, (response, text)) =
-            (HttpMessage::read(&mut stream).await?, oneshot::channel());
+        let message = HttpMessage::read(&mut stream).await?;
+        let (response, text) = oneshot::channel();
         requests
             .send(Received {
                 message,

@@ -99,7 +99,8 @@ fn restore_topic(name: &str, text: &str, envelope: &mut Envelope) {
 fn read_property(name: &str, text: &str, envelope: &mut Envelope) -> bool {
     match (name, &mut envelope.trace) {
         (TRACEPARENT, trace @ None) if TraceContext::parse_traceparent(text).is_ok() => {
-            let (parent, state) = (text.to_owned(), None);
+            let parent = text.to_owned();
+            let state = None;
             *trace = Some(Box::new(Trace { parent, state }));
         }
         (TRACESTATE, Some(trace))
@@ -120,7 +121,8 @@ fn read_property(name: &str, text: &str, envelope: &mut Envelope) -> bool {
 
 /// Adds the `kafka.*` headers that describe the record.
 fn add_origin(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), HeadersError> {
-    let (headers, mut digits) = (&mut envelope.headers, itoa::Buffer::new());
+    let headers = &mut envelope.headers;
+    let mut digits = itoa::Buffer::new();
     headers.push(SOURCE_TOPIC, &*record.topic)?;
     headers.push("kafka.partition", digits.format(record.partition))?;
     headers.push("kafka.offset", digits.format(record.offset))?;
@@ -162,7 +164,8 @@ impl RecordEncoder {
             (TRACEPARENT, trace.map(|trace| &*trace.parent)),
             (TRACESTATE, trace.and_then(|trace| trace.state.as_deref())),
         ];
-        let (mut headers, mut source_topic) = (Vec::new(), None);
+        let mut headers = Vec::new();
+        let mut source_topic = None;
         for (name, value, value_type) in envelope.headers.iter_typed() {
             match name {
                 PLACEHOLDER => {

@@ -131,8 +131,10 @@ impl Sink {
         let mut inspection: Fuse<BoxFuture<'_, Inspection>> = Fuse::terminated();
         let mut interruption = std::pin::pin!(interrupted(link));
         let mut timer = std::pin::pin!(sleep_until(Instant::now()));
-        let (mut deliveries, mut is_closed) = (Vec::new(), false);
-        let (mut ending, mut unreachable_since) = (None, None);
+        let mut deliveries = Vec::new();
+        let mut is_closed = false;
+        let mut ending = None;
+        let mut unreachable_since = None;
         let mut linger = Linger::new();
         loop {
             let mut is_due = false;

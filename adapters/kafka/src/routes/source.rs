@@ -120,7 +120,8 @@ impl Source {
     /// Reads records until the client fails or must stop.
     pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
         let topic = &*self.config.topic.clone();
-        let (topics, close_timeout) = ([topic], self.broker.close_timeout);
+        let topics = [topic];
+        let close_timeout = self.broker.close_timeout;
         let (on_refresh, refreshed) = watch::channel(());
         let mut failure = pin!(async {
             tokio::select! {
@@ -133,7 +134,8 @@ impl Source {
             let state = SourceState::AtBroker(format!("consumer group {group:?}"));
             self.recorder.record(state);
         }
-        let ((on_ends, ends), stop) = (watch::channel(Ends::default()), CancellationToken::new());
+        let (on_ends, ends) = watch::channel(Ends::default());
+        let stop = CancellationToken::new();
         let mut session = Session {
             client,
             topic,
@@ -222,7 +224,8 @@ impl Source {
                     }
                 };
                 self.assignments.inc();
-                let (group, count) = (session.group, partitions.len());
+                let group = session.group;
+                let count = partitions.len();
                 info!(group, partitions = count, "joined the consumer group");
                 let loading = Assignment::load(self, session, &member, topic, partitions);
                 let mut assignment = loading.await?;

@@ -43,7 +43,9 @@ impl Adapter for MqttBroker {
         _: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, mqtt, section) = (&instance.common, &instance.options.mqtt, &instance.section);
+        let common = &instance.common;
+        let mqtt = &instance.options.mqtt;
+        let section = &instance.section;
         check::broker(&URLS, common, common.password.is_some(), section, out);
         let mut reject = |key: &str, help: &str| {
             report!(out, error "E035" at section.value(key),
@@ -324,7 +326,8 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
 /// recognizes. That applies to No Local, to MQTT 3.1.1, which has no properties for loop markers,
 /// and to the retained values of a two-way bridge.
 fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
-    let (mqtt, mut writers) = (&spec.instance().options.mqtt, spec.sinks.iter());
+    let mqtt = &spec.instance().options.mqtt;
+    let mut writers = spec.sinks.iter();
     (mqtt.version != VersionChoice::V5 || mqtt.no_local || reader.is_two_way)
         && writers.any(|writer| may_read(&reader.route, &writer.spec.route))
 }

@@ -21,7 +21,9 @@ pub(super) fn listener(
     settings: &GatewaySettings,
     out: &mut Diagnostics,
 ) {
-    let (common, mqtt, section) = (&listener.common, &listener.options.mqtt, &listener.section);
+    let common = &listener.common;
+    let mqtt = &listener.options.mqtt;
+    let section = &listener.section;
     if let Some(size) = common.max_message_bytes
         && size.get() > MAX_PAYLOAD_BYTES
     {
@@ -87,7 +89,8 @@ fn sessions(
     settings: &GatewaySettings,
     out: &mut Diagnostics,
 ) {
-    let (options, section) = (&mut listener.options, &listener.section);
+    let options = &mut listener.options;
+    let section = &listener.section;
     // Each problem is a reason why sessions cannot outlast their connections, and its help.
     let durability = options.mqtt.durable_sessions;
     let store_problem = if durability != DurableSessions::Process && !settings.store_is_durable {
@@ -138,7 +141,8 @@ pub(super) fn filter_limits(
     cx: &EndContext<'_, MqttListener>,
     out: &mut Diagnostics,
 ) {
-    let (name, mqtt) = (&cx.instance().name, &cx.instance().options.mqtt);
+    let name = &cx.instance().name;
+    let mqtt = &cx.instance().options.mqtt;
     for (index, text) in source.topic.iter().enumerate() {
         let Ok(shortest) = TopicFilter::parse(text.trim_end_matches("/#")) else {
             continue;
@@ -164,13 +168,15 @@ pub(super) fn sink_features(
     cx: &EndContext<'_, MqttListener>,
     out: &mut Diagnostics,
 ) {
-    let (name, mqtt) = (&cx.instance().name, &cx.instance().options.mqtt);
+    let name = &cx.instance().name;
+    let mqtt = &cx.instance().options.mqtt;
     if sink.retain && !mqtt.retain {
         report!(out, error "E031" at cx.section.value("retain"),
             "`retain` is set, but listener `{name}` has no retained messages";
             help: "remove `retain` here, or remove `mqtt.retain = false` from the listener");
     }
-    let (qos, max) = (sink.qos.get(), mqtt.max_qos.get());
+    let qos = sink.qos.get();
+    let max = mqtt.max_qos.get();
     if qos > max {
         report!(out, warning "W015" at cx.section.value("qos"),
             "the route has QoS {qos}, but listener `{name}` sends at most {max}";
@@ -186,10 +192,13 @@ pub(super) fn groups(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) 
                 && first.common.tenant == second.common.tenant
         });
         let Some(first) = first else { continue };
-        let (one, other, group) = (&first.name, &second.name, &first.options.mqtt.group);
+        let one = &first.name;
+        let other = &second.name;
+        let group = &first.options.mqtt.group;
         let pair = format!("listeners `{one}` and `{other}` are both in group `{group}`");
         let separate = format!("add `mqtt.group = \"{other}\"` to listener `{other}`");
-        let (a, b) = (&first.options.mqtt, &second.options.mqtt);
+        let a = &first.options.mqtt;
+        let b = &second.options.mqtt;
         let scope_differs = first.options.client_id_scope != second.options.client_id_scope;
         let is_stored = |mqtt: &ListenerMqtt| mqtt.durable_sessions != DurableSessions::Process;
         for (key, differs) in [
@@ -242,7 +251,9 @@ pub(super) fn message_sizes(spec: &ComponentSpec<MqttListener>, out: &mut Diagno
     for listener in &spec.instances {
         let size = listener.common.max_message_bytes;
         if let Some(size) = size.map(|size| size.as_u64()).filter(|size| *size > limit) {
-            let (name, size, limit) = (&listener.name, format_size(size), format_size(limit));
+            let name = &listener.name;
+            let size = format_size(size);
+            let limit = format_size(limit);
             report!(out, warning "W015" at listener.section.key("max_message_bytes"),
                 "listener `{name}` accepts messages of {size}, but `limits.max_held_bytes` is \
                  {limit}";

@@ -135,10 +135,8 @@ impl Permissions {
     /// Returns whether a Mosquitto bridge with this client ID reports on `topic` that it is
     /// connected, and may do so. A client that may publish to `#` may also use that topic.
     fn is_bridge_state(&self, topic: &TopicName) -> bool {
-        let (publish, rest) = (
-            &self.rules.publish,
-            topic.as_str().strip_prefix("$SYS/broker/connection/"),
-        );
+        let publish = &self.rules.publish;
+        let rest = topic.as_str().strip_prefix("$SYS/broker/connection/");
         rest.and_then(|rest| rest.strip_suffix("/state")) == Some(&*self.client_id)
             && publish.allow.iter().any(|filter| filter.as_bytes() == b"#")
             && !publish.denies(topic)
@@ -228,7 +226,8 @@ mod tests {
             deny_subscribe: filters(deny),
             ..ParsedAclRule::default()
         };
-        let (identity, recent) = (Identity::user(user), RecentRules::default());
+        let identity = Identity::user(user);
+        let recent = RecentRules::default();
         Permissions::resolve(&[rule], "mqtt", None, &identity, &"c1".into(), &recent).unwrap()
     }
 
@@ -258,10 +257,8 @@ mod tests {
 
     #[test]
     fn full_access_includes_only_the_own_bridge_state() {
-        let (own, other) = (
-            "$SYS/broker/connection/c1/state",
-            "$SYS/broker/connection/c2/state",
-        );
+        let own = "$SYS/broker/connection/c1/state";
+        let other = "$SYS/broker/connection/c2/state";
         let access = permissions("ann", "#", "no");
         assert!(access.may_publish(&topic(own)) && access.may_set_will(&topic(own), true));
         assert!(!access.may_publish(&topic(other)));

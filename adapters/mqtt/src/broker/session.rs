@@ -267,7 +267,8 @@ impl Session {
         tracker: &FanOutTracker<'_>,
         wakes: Option<&mut WakeList>,
     ) -> (EnqueueResult, JournalToken) {
-        let (recipient, persistent) = (Recipient::Session(self.number), self.is_persistent());
+        let recipient = Recipient::Session(self.number);
+        let persistent = self.is_persistent();
         let pushed = self
             .outbound()
             .push_routed(copy, tracker, recipient, persistent);
@@ -397,7 +398,8 @@ impl Session {
     }
 
     fn attach(&self, connection: &Arc<ConnectionHandle>) {
-        let (access, mut last) = (connection.access_owned(), self.last_connection());
+        let access = connection.access_owned();
+        let mut last = self.last_connection();
         // The client may resume the session at another listener, where another rule applies.
         if access.restricts(&last.access) {
             self.mark_acl_changed();

@@ -82,7 +82,8 @@ impl SessionAssignment {
         gateway: GatewayId,
         stored: &[StoredSession],
     ) -> Result<Self, ComponentError> {
-        let (mqtt, configured) = (broker.mqtt(), broker.mqtt().connections.get());
+        let mqtt = broker.mqtt();
+        let configured = broker.mqtt().connections.get();
         let stored_ids = stored.iter().map(|session| &*session.row.client_id);
         let (mut added, others): (Vec<_>, Vec<_>) =
             stored_ids.partition(|id| base_of_added(id).is_some());
@@ -205,7 +206,8 @@ impl SessionAssignment {
         config: &ClientConfig,
         mut owners: Vec<Option<usize>>,
     ) -> Result<Vec<usize>, ComponentError> {
-        let (sources, configured) = (&config.sources, self.configured);
+        let sources = &config.sources;
+        let configured = self.configured;
         // All routes of a session move together, because they may share a subscription.
         let must_move: Vec<_> = (sources.iter().zip(&owners))
             .filter_map(|(source, owner)| owner.filter(|_| source.needs_sink_session))
@@ -244,8 +246,10 @@ impl SessionAssignment {
                 let mut sessions = round_robin.clone().chain(added);
                 sessions.find(|session| readers[*session] == wanted && !avoided.contains(session))
             };
-            let (kind, preferred) = (SessionReaders::of(source), index % configured);
-            let (empty, alike) = (find(SessionReaders::default(), &[]), find(kind, &[]));
+            let kind = SessionReaders::of(source);
+            let preferred = index % configured;
+            let empty = find(SessionReaders::default(), &[]);
+            let alike = find(kind, &[]);
             let mut placed = sources.iter().zip(&owners);
             let twin = placed.find_map(|(other, owner)| owner.filter(|_| share(source, other)));
             let fitting = match source.spills {

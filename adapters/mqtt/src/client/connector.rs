@@ -78,7 +78,8 @@ impl MqttClient {
             Self::with_connections(config, cx, stored.as_mut(), starter, || Tcp)?;
         if let Some(store) = &cx.process.store {
             for connection in &mut connections {
-                let (broker, id) = (&config.broker.name, connection.client_id.as_str());
+                let broker = &config.broker.name;
+                let id = connection.client_id.as_str();
                 let (row, held) = HeldValuesRow::load(Arc::clone(store), broker, id).await;
                 let session = &mut connection.session;
                 (session.held_row, session.endpoints.sinks.held) = (Some(row), held);
@@ -184,7 +185,8 @@ impl ClientTask {
         }
         let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
         let spawn = |scope: &mut TaskScope, connection: BrokerConnection<Tcp>| {
-            let (broker, number) = (&connection.session.broker.name, scope.running());
+            let broker = &connection.session.broker.name;
+            let number = scope.running();
             let span = error_span!("broker", %broker, connection = number);
             let shutdown = scope.token().clone();
             scope.spawn(connection.run(shutdown).instrument(span));
@@ -192,7 +194,8 @@ impl ClientTask {
         for connection in connections {
             spawn(&mut scope, connection);
         }
-        let (mut panicked, mut store_error) = (false, None);
+        let mut panicked = false;
+        let mut store_error = None;
         while !shutdown.is_cancelled() && !panicked && scope.running() > 0 {
             tokio::select! {
                 biased;
@@ -255,10 +258,8 @@ fn adopt_unused_sessions<D: Dial>(
     let connection = &mut connections[first];
     for old_session in stored.sessions.drain(..) {
         if !old_session.filters.is_empty() {
-            let (broker, client_id) = (
-                &*connection.session.broker.name,
-                &*old_session.row.client_id,
-            );
+            let broker = &*connection.session.broker.name;
+            let client_id = &*old_session.row.client_id;
             warn!(
                 broker,
                 client_id, "client ID changed, messages queued for the old one stay at the broker"

@@ -51,7 +51,8 @@ impl EchoWindow {
     /// Records a publish and its markers.
     pub(super) fn sent(&mut self, publish: &Publish, via: &Via, now: Instant) {
         self.expire(now);
-        let (digest, last_seq) = (self.digest(publish), self.next_seq);
+        let digest = self.digest(publish);
+        let last_seq = self.next_seq;
         self.next_seq += 1;
         self.sent.push_back((digest, last_seq, now));
         let copies = self.expected.get(&digest).map_or(0, |entry| entry.copies) + 1;
@@ -130,7 +131,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_publish_matches_one_identical_message_within_the_window() {
-        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        let mut window = EchoWindow::default();
+        let now = Instant::now();
         let ours = publish("a", "bc");
         window.sent(&ours, &Via::new(), now);
         assert!(window.received(&publish("ab", "c"), now).is_none());
@@ -146,7 +148,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bridge_expects_no_echo_until_the_broker_proves_otherwise() {
-        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        let mut window = EchoWindow::default();
+        let now = Instant::now();
         window.connect(true, now);
         let mut comes_back = |delay| {
             window.sent(&publish("a", "on"), &Via::new(), now);
@@ -159,7 +162,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn echo_window_is_bounded() {
-        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        let mut window = EchoWindow::default();
+        let now = Instant::now();
         window.sent(&publish("first", ""), &Via::new(), now);
         for _ in 0..MAX_SENT {
             window.sent(&publish("more", ""), &Via::new(), now);

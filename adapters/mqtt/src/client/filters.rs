@@ -261,7 +261,8 @@ impl SessionFilters {
         let Some(index) = filters.position(|entry| entry.filter == *filter) else {
             return;
         };
-        let (entry, rows) = (&mut self.filters[index], self.rows.as_ref());
+        let entry = &mut self.filters[index];
+        let rows = self.rows.as_ref();
         if entry.removed {
             self.filters.remove(index);
             if let Some(rows) = rows {

@@ -48,15 +48,11 @@ pub(super) fn connect_packet(
     dialect: Dialect,
     persistent: bool,
 ) -> Connect {
-    let (version, state) = (
-        dialect.version(),
-        dialect.state_message(broker.mqtt(), client_id),
-    );
+    let version = dialect.version();
+    let state = dialect.state_message(broker.mqtt(), client_id);
     let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-    let (user_name, password) = (
-        broker.common.username.as_deref(),
-        broker.common.password.as_ref(),
-    );
+    let user_name = broker.common.username.as_deref();
+    let password = broker.common.password.as_ref();
     Connect {
         clean_start: !persistent,
         keep_alive_secs: u16::try_from(broker.mqtt().keep_alive.get().as_secs())
@@ -100,7 +96,8 @@ where
         topic_aliases: TOPIC_ALIAS_MAXIMUM,
     };
     let mut connection = ClientConnection::new(&connect, limits, Instant::now().into_std());
-    let (connect, mut read) = (Packet::Connect(Box::new(connect)), ReadBuffer::new());
+    let connect = Packet::Connect(Box::new(connect));
+    let mut read = ReadBuffer::new();
     let timed_out = CloseReason::new(DisconnectKind::Handshake, "timed out waiting for CONNACK");
     let deadline = match connection.poll_keep_alive(Instant::now().into_std()) {
         HeartbeatAction::WaitUntil(Some(at)) => {

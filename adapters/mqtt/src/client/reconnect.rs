@@ -170,7 +170,8 @@ impl<D: Dial> BrokerConnection<D> {
     /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         while !shutdown.is_cancelled() {
-            let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
+            let pool = self.pool.clone();
+            let status = self.session.metrics.status.connection();
             keep_connected(&mut self, &pool, status, &shutdown).await;
             if !shutdown.is_cancelled() {
                 shutdown
@@ -201,7 +202,8 @@ impl<D: Dial> BrokerConnection<D> {
     /// Returns whether this is a new added session whose client ID the broker may derive from the
     /// login.
     fn needs_trial(&self) -> bool {
-        let (session, common) = (&self.session, &self.session.broker.common);
+        let session = &self.session;
+        let common = &self.session.broker.common;
         let has_certificate = common.tls.iter().any(|tls| tls.cert_file.is_some());
         (common.username.is_some() || has_certificate)
             && session.handover.is_added
@@ -283,7 +285,8 @@ impl<D: Dial> BrokerConnection<D> {
 
     /// Updates the history from a CONNACK, and warns if messages are at risk.
     fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
-        let (granted, is_persistent) = (&accepted.granted, self.is_persistent());
+        let granted = &accepted.granted;
+        let is_persistent = self.is_persistent();
         let history = &mut self.history;
         history
             .negotiation
@@ -312,7 +315,8 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
         let candidates = Dialect::candidates(&self.session.broker);
         let dialect = self.history.negotiation.next(&candidates, Instant::now());
-        let (broker, dial) = (&*self.session.broker, &self.dial);
+        let broker = &*self.session.broker;
+        let dial = &self.dial;
         let first = (self.needs_trial()).then(|| self.sessions.lock().first.subscribe());
         // A clean start in a trial could delete the first session.
         let is_persistent = self.is_persistent() || first.is_some();
@@ -353,8 +357,10 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     ) -> Disconnect {
         self.connected(&accepted);
         self.report_if_first(FirstSession::connected);
-        let (updates, drain) = (Arc::clone(&self.updates), self.drain);
-        let (dialect, connected_at) = (accepted.dialect, Instant::now());
+        let updates = Arc::clone(&self.updates);
+        let drain = self.drain;
+        let dialect = accepted.dialect;
+        let connected_at = Instant::now();
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
         let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open, &updates);
         let drained = async {
@@ -417,7 +423,8 @@ impl<D: Dial> Connector for BrokerConnection<D> {
                 self.persist();
             }
             self.session.handover = update.handover;
-            let (broker, previous) = (update.broker, &self.session.broker);
+            let broker = update.broker;
+            let previous = &self.session.broker;
             self.pool.clear_redirect();
             if Dialect::candidates(&broker) != Dialect::candidates(previous) {
                 self.history.negotiation.restart();
@@ -440,7 +447,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn third_takeover_within_a_minute_pauses_reconnecting() {
-        let (mut history, start) = (ConnectionHistory::default(), Instant::now());
+        let mut history = ConnectionHistory::default();
+        let start = Instant::now();
         let mut taken_over = |secs| history.taken_over(start + Duration::from_secs(secs));
         assert_eq!([0, 30, 70].map(&mut taken_over), [Retry::Backoff; 3]);
         assert_eq!(taken_over(80), Retry::After(TAKEOVER_PAUSE));

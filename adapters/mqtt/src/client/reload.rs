@@ -204,7 +204,8 @@ impl ClientSessions {
         client_id: &ClientId,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<(), ComponentError> {
-        let (config, assignment) = (&self.config, &mut self.assignment);
+        let config = &self.config;
+        let assignment = &mut self.assignment;
         assignment.give_up(client_id);
         let sources = config.sources.iter().map(|source| &source.route);
         let routes = sources.chain(config.sinks.iter().map(|sink| &sink.route));
@@ -229,7 +230,8 @@ impl MqttClient {
         cx: &ComponentContext,
         unchanged: &[RouteId],
     ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
-        let (broker, mqtt) = (&config.broker, config.broker.mqtt());
+        let broker = &config.broker;
+        let mqtt = config.broker.mqtt();
         let needs_restart = |key: &str, reason| {
             Err(ComponentError::needs_restart(
                 format!("broker.{}{key}", broker.name),
@@ -260,8 +262,10 @@ impl MqttClient {
                 drain: config.drain_timeout,
             })
             .collect();
-        let (sessions, starter) = (Arc::clone(&self.sessions), self.starter.clone());
-        let (config, cx) = (config.clone(), cx.clone());
+        let sessions = Arc::clone(&self.sessions);
+        let starter = self.starter.clone();
+        let config = config.clone();
+        let cx = cx.clone();
         Ok(move || {
             let mut sessions = sessions.lock();
             (sessions.assignment, sessions.config, sessions.cx) = (assignment, config, cx);

@@ -100,10 +100,8 @@ impl RetainedTracker {
         membership: SetMembership,
         now: Instant,
     ) -> (Novelty, Option<Via>) {
-        let (value, set) = (
-            Some(self.hasher.hash_one(&publish.payload)),
-            self.set_number,
-        );
+        let value = Some(self.hasher.hash_one(&publish.payload));
+        let set = self.set_number;
         let may_be_in_set =
             publish.retain && self.is_receiving_set() && membership == SetMembership::Possible;
         let Some((entry, is_new)) = self.entry(publish) else {
@@ -143,10 +141,8 @@ impl RetainedTracker {
     /// Records a retained message that we publish with MQTT 3.1.1, on a topic that we subscribe to.
     /// The broker may not send it back now, but will as part of the next set.
     pub(super) fn sent(&mut self, publish: &Publish, via: &Via) {
-        let (value, set) = (
-            Some(self.hasher.hash_one(&publish.payload)),
-            self.set_number,
-        );
+        let value = Some(self.hasher.hash_one(&publish.payload));
+        let set = self.set_number;
         if let Some((entry, _)) = self.entry(publish) {
             (entry.value, entry.present_in) = (value, set);
             entry.via = Some(Box::new(via.clone()));
@@ -156,7 +152,8 @@ impl RetainedTracker {
     /// Returns the entry of a message's topic, and whether it was created. A deletion removes it.
     fn entry(&mut self, publish: &Publish) -> Option<(&mut LastValue, bool)> {
         let subscription = publish.properties.subscription_ids.as_slice().first();
-        let (subscription, topic) = (subscription.copied(), publish.topic.as_bytes());
+        let subscription = subscription.copied();
+        let topic = publish.topic.as_bytes();
         let topics = self.values.get(&subscription);
         let is_new = !topics.is_some_and(|topics| topics.contains_key(topic));
         if publish.retain && publish.payload.is_empty() {

@@ -118,7 +118,8 @@ impl ClientSession {
             self.inbox.restore(persister, &[]);
             return;
         };
-        let (received, unfinished) = (stored.received.len(), stored.copies.len());
+        let received = stored.received.len();
+        let unfinished = stored.copies.len();
         if received + unfinished > 0 {
             info!(
                 received,
@@ -135,7 +136,8 @@ impl ClientSession {
                 qos: copy.qos,
                 ..copy.message.publish().clone()
             };
-            let (seq, expires_at) = (copy.seq, copy.message.expires_at());
+            let seq = copy.seq;
+            let expires_at = copy.message.expires_at();
             let stored_copy = StoredOutgoing::restored(copy, !released);
             let sent = OutboxItem {
                 pending: None,
@@ -177,7 +179,8 @@ impl ClientSession {
     /// Queues and persists a message that no source would redeliver.
     fn enqueue_stored(&mut self, message: &Message) {
         let publish = message.publish().clone();
-        let (seq, expires_at) = (self.outbox.next_seq(), message.expires_at());
+        let seq = self.outbox.next_seq();
+        let expires_at = message.expires_at();
         let sent = OutboxItem {
             pending: None,
             suspected_disconnects: 0,
@@ -290,7 +293,8 @@ impl ClientSession {
         });
         // A broker that stays overloaded must not use up the attempts of its oldest messages.
         let counts_as_attempt = made_progress || close_reason.send_code.is_some();
-        let (endpoints, interrupted_qos2) = (&mut self.endpoints, &mut self.interrupted_qos2);
+        let endpoints = &mut self.endpoints;
+        let interrupted_qos2 = &mut self.interrupted_qos2;
         endpoints.sinks.flush();
         endpoints
             .sinks

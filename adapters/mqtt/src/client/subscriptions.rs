@@ -464,7 +464,8 @@ impl BrokerSubscriber {
         let covered_by: Vec<_> = (0..entries.len())
             .map(|index| widest_cover(entries, index, |cover| !refused(cover)))
             .collect();
-        let (mut to_subscribe, mut to_unsubscribe) = (Vec::new(), Vec::new());
+        let mut to_subscribe = Vec::new();
+        let mut to_unsubscribe = Vec::new();
         for (index, cover) in covered_by.iter().enumerate() {
             if self.covered_by[index] == *cover {
                 continue;

@@ -235,11 +235,13 @@ impl Fixture {
             dials: Arc::clone(&counter),
         };
         let (starter, mut added) = mpsc::channel(1);
-        let (config, cx) = (config(broker, sources, sinks), context(&route_table, None));
+        let config = config(broker, sources, sinks);
+        let cx = context(&route_table, None);
         let (client, connections) =
             MqttClient::with_connections(&config, &cx, stored.as_mut(), starter, &dial).unwrap();
         let stop = CancellationToken::new();
-        let (mut tasks, mut writer_task) = (JoinSet::new(), JoinSet::new());
+        let mut tasks = JoinSet::new();
+        let mut writer_task = JoinSet::new();
         if let Some(StoredBroker { writer, .. }) = stored {
             let never = CancellationToken::new();
             writer_task
@@ -277,10 +279,8 @@ impl Fixture {
 
     /// Reloads with these routes, of which the `unchanged` ones keep their handles.
     fn reload(&self, sources: Vec<BrokerSource>, sinks: Vec<BrokerSink>, unchanged: &[&str]) {
-        let (next, cx) = (
-            config(broker(), sources, sinks),
-            context(&self.route_table, None),
-        );
+        let next = config(broker(), sources, sinks);
+        let cx = context(&self.route_table, None);
         let unchanged: Vec<_> = unchanged.iter().map(|&route| route.into()).collect();
         self.client.prepare(&next, &cx, &unchanged).unwrap()();
     }

@@ -150,7 +150,8 @@ mod tests {
                 encoder.encode(&packet, &mut wire).unwrap();
                 encoder.encode(&Packet::Pingresp, &mut wire).unwrap();
                 let mut skipper = PayloadSkipper::new(version, 100);
-                let (mut src, mut headers) = (BytesMut::new(), Vec::new());
+                let mut src = BytesMut::new();
+                let mut headers = Vec::new();
                 for byte in wire {
                     src.extend_from_slice(&[byte]);
                     if skipper.skip(&mut src)

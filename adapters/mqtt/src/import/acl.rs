@@ -67,7 +67,9 @@ impl AclFile {
 
     /// Reads an ACL file. Like Mosquitto, it rejects the whole file if one line is invalid.
     pub(super) fn read(path: &Path, notes: &mut Vec<Note>) -> Result<Self, ImportError> {
-        let (mut acl, mut user, file) = (Self::default(), None, Arc::<Path>::from(path));
+        let mut acl = Self::default();
+        let mut user = None;
+        let file = Arc::<Path>::from(path);
         let mut denied_patterns = Vec::new();
         for (text, line) in read_text(path)?.lines().map(str::trim).zip(1..) {
             let file = Arc::clone(&file);
@@ -221,7 +223,9 @@ fn parse_entry(
 }
 
 fn rule<'a>(principal: &str, entries: impl Iterator<Item = &'a Entry>) -> Table {
-    let (mut publish, mut subscribe, mut deny) = (Vec::new(), Vec::new(), Vec::new());
+    let mut publish = Vec::new();
+    let mut subscribe = Vec::new();
+    let mut deny = Vec::new();
     for entry in entries {
         if matches!(entry.access, Access::Write | Access::ReadWrite) {
             publish.extend(entry.writable());

@@ -114,7 +114,8 @@ pub(super) fn convert(
     conf: &MosquittoConf,
     out: &mut Conversion,
 ) -> Result<Vec<Bridge>, ImportError> {
-    let (mut bridges, mut has_password) = (Vec::new(), false);
+    let mut bridges = Vec::new();
+    let mut has_password = false;
     for scope in &conf.bridges {
         let label = scope.get("connection").map_or("", Setting::word);
         let name = out.unique_name(label);
@@ -149,7 +150,8 @@ fn transport(
     table: &mut Table,
     notes: &mut Vec<Note>,
 ) -> Result<bool, ImportError> {
-    let (ca_file, ca_folder) = (scope.get("bridge_cafile"), scope.get("bridge_capath"));
+    let ca_file = scope.get("bridge_cafile");
+    let ca_folder = scope.get("bridge_capath");
     let is_system =
         |setting: &&Setting| SYSTEM_CA_FOLDERS.contains(&setting.value.trim_end_matches('/'));
     let own_folder = ca_folder.filter(|setting| ca_file.is_none() && !is_system(setting));

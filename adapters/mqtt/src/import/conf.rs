@@ -171,7 +171,8 @@ impl MosquittoConf {
 
     fn read_file(&mut self, file: Arc<Path>, is_main: bool) -> Result<(), ImportError> {
         // A `listener` or `connection` extends to the next one in the same file.
-        let (mut listener, mut bridge) = (None, None);
+        let mut listener = None;
+        let mut bridge = None;
         for (text, line) in read_text(&file)?.lines().map(str::trim).zip(1..) {
             if text.is_empty() || text.starts_with('#') {
                 continue;

@@ -154,8 +154,10 @@ fn template(filter: &str) -> String {
 }
 
 fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion) {
-    let ((from_key, from_name), (to_key, to_name)) = (from.reference(), to.reference());
-    let (mut source, mut sink) = (Table::default(), Table::default());
+    let (from_key, from_name) = from.reference();
+    let (to_key, to_name) = to.reference();
+    let mut source = Table::default();
+    let mut sink = Table::default();
     source.text(from_key, from_name);
     match &route.filters[..] {
         [filter] => source.text("topic", filter),
@@ -201,7 +203,9 @@ pub(super) fn intersection(one: &str, other: &str) -> Option<String> {
     if one.starts_with('$') != other.starts_with('$') {
         return None;
     }
-    let (mut one, mut other, mut levels) = (one.split('/'), other.split('/'), Vec::new());
+    let mut one = one.split('/');
+    let mut other = other.split('/');
+    let mut levels = Vec::new();
     loop {
         match (one.next(), other.next()) {
             (Some("#"), level) => break levels.extend(level.into_iter().chain(other)),

@@ -101,10 +101,8 @@ impl ListenerMetrics {
             }),
             refused: from_fn(|op| {
                 from_fn(|cause| {
-                    let (op, cause) = (
-                        Operation::ALL[op].as_str(),
-                        RejectionCause::ALL[cause].as_str(),
-                    );
+                    let op = Operation::ALL[op].as_str();
+                    let cause = RejectionCause::ALL[cause].as_str();
                     counter(&general::LISTENER_REFUSED, &[("op", op), ("cause", cause)])
                 })
             }),

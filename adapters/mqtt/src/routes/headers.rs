@@ -364,7 +364,8 @@ impl<'a> PropertiesBuilder<'a> {
     }
 
     fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
-        let (name, value) = (name.into(), value.into());
+        let name = name.into();
+        let value = value.into();
         if Utf8Bytes::is_valid_strict(&name) && Utf8Bytes::is_valid_strict(&value) {
             self.user_properties.push((name, value));
         } else {
@@ -511,7 +512,8 @@ mod tests {
                 retained,
                 ..mapping(message, qos)
             };
-            let (mut cached, mut fresh) = (envelope(), envelope());
+            let mut cached = envelope();
+            let mut fresh = envelope();
             cache.fill(make_mapping(), &mut cached).unwrap();
             make_mapping().fill(&mut fresh).unwrap();
             assert_eq!(cached.headers, fresh.headers);
@@ -573,7 +575,8 @@ mod tests {
     #[test]
     fn amqp_correlation_id_and_reply_address_are_mapped() {
         for (text, code) in [("abc", 0), ("YWJj", b'x')] {
-            let (mut mapped, kind) = (envelope(), weida_bridge::HeaderType::from_code(code));
+            let mut mapped = envelope();
+            let kind = weida_bridge::HeaderType::from_code(code);
             let headers = &mut mapped.headers;
             headers.push_typed(AMQP_CORRELATION_ID, text, kind).unwrap();
             headers.push(AMQP_REPLY_TO, "answers").unwrap();

@@ -73,7 +73,8 @@ impl PublishConverter {
             RetainPolicy::AsPublished => is_retained && limits.retain_available,
             RetainPolicy::NeverForward | RetainPolicy::Strip => false,
         };
-        let (bytes, max) = (envelope.payload.len(), limits.max_message_bytes);
+        let bytes = envelope.payload.len();
+        let max = limits.max_message_bytes;
         if bytes > max {
             let reason = format!("the payload has {bytes} bytes; the destination accepts {max}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason.into()));

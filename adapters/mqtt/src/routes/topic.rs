@@ -88,7 +88,8 @@ mod tests {
     /// Visually equal topics remain distinct.
     #[test]
     fn topics_are_not_unicode_normalized() {
-        let (composed, combining) = ("caf\u{e9}", "cafe\u{301}");
+        let composed = "caf\u{e9}";
+        let combining = "cafe\u{301}";
         let map = |name| MQTT.name_to(&WEIDA, name).unwrap();
         assert_ne!(map(composed), map(combining));
         assert_eq!(WEIDA.name_to(&MQTT, &map(combining)).unwrap(), combining);

@@ -66,7 +66,8 @@ impl ListenerHandle {
         state: Arc<ListenerState<IngressRoutes>>,
         socket: BoundSocket,
     ) -> (Self, ListenerTask) {
-        let (closing, address) = (CancellationToken::new(), socket.addr.clone());
+        let closing = CancellationToken::new();
+        let address = socket.addr.clone();
         let task = ListenerTask {
             listener: io::AcceptLoop::new(Arc::clone(&state), socket, closing.clone()),
             closing: closing.clone(),

@@ -39,7 +39,8 @@ pub(super) struct Tenants {
 impl Tenants {
     /// Divides the limits of `config` among its tenants.
     pub(super) fn set_limits(&self, config: &Config) {
-        let (limits, listeners) = (&config.limits, &config.listeners);
+        let limits = &config.limits;
+        let listeners = &config.listeners;
         let tenants = HashSet::<_>::from_iter(listeners.iter().map(Listener::tenant)).len();
         // The listeners' own limits keep the tenants apart if they fit into the total.
         let sessions: usize = listeners.iter().map(Listener::max_sessions).sum();

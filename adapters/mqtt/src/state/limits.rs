@@ -112,7 +112,8 @@ impl ServerLimits {
         if properties.is_empty() {
             return Ok(());
         }
-        let (got, max) = (properties.wire_bytes(), self.max_user_property_bytes);
+        let got = properties.wire_bytes();
+        let max = self.max_user_property_bytes;
         if got > max {
             return Err(Violation::UserPropertyQuota { got, max });
         }
@@ -121,7 +122,8 @@ impl ServerLimits {
 
     /// Checks the length and depth of a topic.
     pub(super) fn validate_topic(&self, topic: &TopicName) -> Result<(), Violation> {
-        let (got, max) = (topic.len(), self.max_topic_bytes);
+        let got = topic.len();
+        let max = self.max_topic_bytes;
         if got > max {
             return Err(Violation::TopicTooBig {
                 got,
@@ -129,7 +131,8 @@ impl ServerLimits {
                 unit: "bytes",
             });
         }
-        let (got, max) = (topic.levels(), self.max_topic_levels);
+        let got = topic.levels();
+        let max = self.max_topic_levels;
         if got > max {
             return Err(Violation::TopicTooBig {
                 got,

@@ -475,7 +475,8 @@ impl<T> Outbox<T> {
     /// Returns the index of the entry that this connection sent with `packet_id`.
     fn position(&self, packet_id: PacketId) -> Option<usize> {
         let first = self.id_at(0).get();
-        let (id, ids) = (packet_id.get(), MESSAGE_IDS);
+        let id = packet_id.get();
+        let ids = MESSAGE_IDS;
         if id > ids {
             return None;
         }

@@ -131,7 +131,8 @@ async fn filter_wider_than_the_acl_gets_only_allowed_messages() {
     let mut config = config();
     config.acl = vec![allow("anonymous", &["#"], &["plant/#"])];
     let server = TestServer::with_config(config).await;
-    let (mut reader, mut writer) = (server.client("reader").await, server.client("writer").await);
+    let mut reader = server.client("reader").await;
+    let mut writer = server.client("writer").await;
     for retain in [true, false] {
         for topic in ["office/1", "plant/1"] {
             let mut publish = crate::common::client::message(topic, b"x", QoS::AtLeastOnce);

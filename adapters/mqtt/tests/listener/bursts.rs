@@ -79,7 +79,8 @@ async fn stalled_subscribers_pause_a_publisher_once_and_then_lose_messages() {
         client.subscribe("x", QoS::AtLeastOnce).await;
         clients.push(client);
     }
-    let (mut source, sizes) = (server.client_v4("source").await, [1000; 500]);
+    let mut source = server.client_v4("source").await;
+    let sizes = [1000; 500];
     // A pause for each subscriber or message would exceed the reader's timeout.
     tokio::join!(
         burst(&mut source, QoS::AtLeastOnce, &sizes),

@@ -74,7 +74,8 @@ async fn an_empty_client_id_is_assigned_or_refused() {
             .as_str()
             .to_owned()
     };
-    let (one, two) = (id(&one), id(&two));
+    let one = id(&one);
+    let two = id(&two);
     assert!(one.starts_with("auto-") && one.len() == 27, "{one}");
     assert_ne!(one, two);
     let _clean = Client::connect(server.addr, ConnectOptions::v4("")).await;

@@ -75,7 +75,8 @@ async fn full_listener_evicts_clients_without_permission_and_then_anonymous_ones
     config.listeners[0].common.max_sessions = Some(Count::new(2));
     config.limits.max_sessions = Count::new(2);
     let server = TestServer::with_config(config).await;
-    let (success, full) = (Some(ReasonCode::Success), Some(ReasonCode::QuotaExceeded));
+    let success = Some(ReasonCode::Success);
+    let full = Some(ReasonCode::QuotaExceeded);
     let mut guest = Client::connect(server.addr, persistent_options("guest")).await;
     let mut idle = log_in(&server, "idle", "bob").await;
     assert_eq!(log_in(&server, "x", "bob").await.connack_reason(), full);
@@ -135,7 +136,8 @@ async fn stalled_packets_do_not_displace_the_messages_of_others() {
         client.send_raw(&large_packet()[..400 << 10]).await;
         stalled.push(client);
     }
-    let (mut reader, mut writer) = (server.client("reader").await, server.client("writer").await);
+    let mut reader = server.client("reader").await;
+    let mut writer = server.client("writer").await;
     reader.subscribe("t", QoS::AtLeastOnce).await;
     writer.publish_acked("t", &vec![0; 300 << 10]).await;
     assert_eq!(reader.next_message().await.payload.len(), 300 << 10);
@@ -147,7 +149,8 @@ async fn stalled_packets_do_not_displace_the_messages_of_others() {
 
 #[tokio::test]
 async fn tenant_keeps_its_share_of_retained_messages() {
-    let (mut few, mut small) = (tenant_config(), tenant_config());
+    let mut few = tenant_config();
+    let mut small = tenant_config();
     few.limits.max_retained = Count::new(8);
     small.limits.max_retained_bytes = Size::new(8 * 1100);
     for config in [few, small] {

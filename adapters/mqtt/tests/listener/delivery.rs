@@ -176,10 +176,8 @@ async fn v311_subscriber_gets_each_message_once_across_reconnects() {
         config.listeners[0].options.mqtt.durable_sessions = DurableSessions::Process;
     };
     let mut route = RouteFixture::with(settings(), in_memory).await;
-    let (clean, non_clean) = (
-        || ConnectOptions::v4("clean"),
-        || ConnectOptions::v4("kept").not_clean(),
-    );
+    let clean = || ConnectOptions::v4("clean");
+    let non_clean = || ConnectOptions::v4("kept").not_clean();
     route.send("cmd", 0..20, 1).await;
     let mut crashing = route.subscriber(clean(), "cmd", QoS::AtLeastOnce).await;
     receive(&mut crashing, 0..1).await;

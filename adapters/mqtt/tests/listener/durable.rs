@@ -241,10 +241,8 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
         let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
         reader.subscribe("will/#", QOS1).await;
         let will = |id| persistent_options(id).will(&format!("will/{id}"), "gone", None);
-        let (_returning, _absent) = (
-            Client::connect(server.addr, will("back")).await,
-            Client::connect(server.addr, will("gone")).await,
-        );
+        let _returning = Client::connect(server.addr, will("back")).await;
+        let _absent = Client::connect(server.addr, will("gone")).await;
         if stopped {
             server.stop().await;
         } else {

@@ -18,7 +18,8 @@ use weida_mqtt::metrics::{CloseCause, PublishResult};
 #[tokio::test]
 async fn both_versions_exchange_messages_on_one_port() {
     let server = TestServer::local().await;
-    let (mut v5, mut v4) = (server.client("five").await, server.client_v4("four").await);
+    let mut v5 = server.client("five").await;
+    let mut v4 = server.client_v4("four").await;
     assert_eq!(
         v5.subscribe("a/+", QoS::AtLeastOnce).await,
         ReasonCode::GrantedQos1
@@ -107,7 +108,8 @@ async fn v311_clean_session_0_is_downgraded_when_expiry_is_disabled() {
 #[tokio::test]
 async fn no_local_excludes_own_messages() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (server.client("a").await, server.client("b").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client("b").await;
     let options = SubscribeOptions {
         no_local: true,
         ..SubscribeOptions::new(QoS::AtMostOnce)
@@ -122,7 +124,8 @@ async fn no_local_excludes_own_messages() {
 #[tokio::test]
 async fn delivered_message_does_not_identify_its_publisher() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (server.client("a").await, server.client("publisher-7").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client("publisher-7").await;
     a.subscribe("x", QoS::AtMostOnce).await;
     b.publish("x", b"1", QoS::AtMostOnce).await;
     assert_eq!(a.next_message().await, message("x", b"1", QoS::AtMostOnce));
@@ -161,7 +164,8 @@ async fn each_subscription_with_an_identifier_gets_its_own_copy() {
 #[tokio::test]
 async fn properties_are_forwarded_and_the_expiry_counts_down() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (server.client("a").await, server.client("b").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client("b").await;
     let mut v4 = server.client_v4("v4").await;
     a.subscribe("x", QoS::AtLeastOnce).await;
     v4.subscribe("x", QoS::AtLeastOnce).await;
@@ -217,7 +221,8 @@ async fn expired_message_is_never_sent() {
 #[tokio::test]
 async fn expiry_of_0_is_delivered_to_ready_subscribers() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (server.client("a").await, server.client("b").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client("b").await;
     a.subscribe("x", QoS::AtLeastOnce).await;
     let mut publish = message("x", b"now", QoS::AtLeastOnce);
     publish.properties.message.message_expiry_secs = Some(0);

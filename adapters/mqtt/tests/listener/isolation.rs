@@ -27,7 +27,8 @@ async fn probe(server: &TestServer) -> Client {
 async fn assert_unaffected(client: &mut Client, load_enabled: &AtomicBool) {
     let mut last = String::new();
     for _ in 0..6 {
-        let (mut quiet, mut busy) = (Vec::new(), Vec::new());
+        let mut quiet = Vec::new();
+        let mut busy = Vec::new();
         for round in 0..10 {
             load_enabled.store(round % 2 == 1, Ordering::Relaxed);
             let round_trips = if round % 2 == 1 {
@@ -65,7 +66,8 @@ async fn slow_reader_does_not_affect_other_clients() {
     stalled.subscribe("flood/#", QoS::AtLeastOnce).await;
     let load_enabled = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, enabled) = (server.addr, Arc::clone(&load_enabled));
+    let addr = server.addr;
+    let enabled = Arc::clone(&load_enabled);
     tasks.spawn(async move {
         let mut source = Client::connect(addr, ConnectOptions::v5("source")).await;
         let payload = vec![7; 4096];
@@ -158,7 +160,8 @@ async fn connection_flood_does_not_affect_other_clients() {
     let mut probe = probe(&server).await;
     let load_enabled = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, enabled) = (server.addr, Arc::clone(&load_enabled));
+    let addr = server.addr;
+    let enabled = Arc::clone(&load_enabled);
     tasks.spawn(async move {
         let mut connections = std::collections::VecDeque::new();
         loop {

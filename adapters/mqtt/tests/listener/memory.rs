@@ -25,7 +25,8 @@ fn allocated() -> usize {
 /// so that the client's side holds no memory.
 async fn device(server: &TestServer, number: usize, messages: usize) -> std::net::TcpStream {
     let version = [Version::V311, Version::V5][number % 2];
-    let (id, topic) = (format!("device-{number}"), format!("cmd/device-{number}"));
+    let id = format!("device-{number}");
+    let topic = format!("cmd/device-{number}");
     let mut client = Client::connect(server.addr, ConnectOptions::new(version, &id)).await;
     client.subscribe(&topic, QoS::AtLeastOnce).await;
     for _ in 0..messages {

@@ -280,7 +280,8 @@ impl Model {
             let subscriber = &mut self.subscribers[index];
             match self.rng.below(12) {
                 0..4 => {
-                    let (topic, qos) = (self.rng.pick(&TOPICS), self.rng.pick(&LEVELS));
+                    let topic = self.rng.pick(&TOPICS);
+                    let qos = self.rng.pick(&LEVELS);
                     let payload = format!("{n}");
                     for subscriber in &mut self.subscribers {
                         subscriber.record_expected(topic, &payload, qos);
@@ -293,7 +294,8 @@ impl Model {
                 9 => subscriber.drop_connection(),
                 10 => subscriber.ensure_connected(&self.server).await,
                 11 if subscriber.client.is_some() => {
-                    let (topic, qos) = (self.rng.pick(&TOPICS), self.rng.pick(&LEVELS));
+                    let topic = self.rng.pick(&TOPICS);
+                    let qos = self.rng.pick(&LEVELS);
                     match self.rng.below(4) {
                         0 => subscriber.unsubscribe(topic).await,
                         _ => subscriber.subscribe(topic, qos).await,

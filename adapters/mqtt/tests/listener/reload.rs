@@ -34,10 +34,8 @@ async fn reload(server: &TestServer, config: &Config, route_table: &MemoryRouteT
 #[tokio::test]
 async fn routes_change_under_connected_clients() {
     let route_table = MemoryRouteTable::new();
-    let (old, unchanged) = (
-        route_table.add_ingress("old", Outcome::Receipt),
-        route_table.add_ingress("stays", Outcome::Receipt),
-    );
+    let old = route_table.add_ingress("old", Outcome::Receipt);
+    let unchanged = route_table.add_ingress("stays", Outcome::Receipt);
     let mut config = config();
     config.ingress = vec![push_route("old", "old/#"), push_route("stays", "stays/#")];
     let server = TestServer::start(config.clone(), route_table).await;
@@ -81,7 +79,8 @@ async fn routes_change_under_connected_clients() {
 async fn acl_rules_change_under_connected_clients() {
     let mut config = config();
     let server = TestServer::with_config(config.clone()).await;
-    let (mut reader, mut writer) = (server.client("reader").await, server.client("writer").await);
+    let mut reader = server.client("reader").await;
+    let mut writer = server.client("writer").await;
     assert_eq!(
         reader.subscribe("#", QoS::AtLeastOnce).await,
         ReasonCode::GrantedQos1
@@ -219,7 +218,8 @@ impl RouteTable for NamedRoutes {
 
 #[tokio::test]
 async fn backlog_stays_with_its_route_when_routes_swap_names() {
-    let (table, stats) = (MemoryRouteTable::new(), <[Arc<RouteStats>; 2]>::default());
+    let table = MemoryRouteTable::new();
+    let stats = <[Arc<RouteStats>; 2]>::default();
     let [x, y] = ["x", "y"].map(|route| table.add_ingress(route, Outcome::Receipt));
     let named = |name_of_x| {
         Arc::new(NamedRoutes {

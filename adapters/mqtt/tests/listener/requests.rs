@@ -35,7 +35,8 @@ async fn mqtt_requester_gets_the_reply_of_the_route() {
     let mut client = server.client("c").await;
     client.subscribe("back/c", QoS::AtLeastOnce).await;
     client.publish_with(request("ask/life", "back/c")).await;
-    let (mut acked, mut received) = (None, None);
+    let mut acked = None;
+    let mut received = None;
     for _ in 0..2 {
         match client.next().await.unwrap() {
             weida_mqtt::codec::Packet::PubAck(ack) => acked = Some(ack.reason),

@@ -109,7 +109,8 @@ async fn partial_packets_count_against_the_memory_budget() {
     let mut config = config();
     config.limits.max_held_bytes = Size::new(600 << 10);
     let server = TestServer::with_config(config).await;
-    let (mut first, mut second) = (server.client("first").await, server.client("second").await);
+    let mut first = server.client("first").await;
+    let mut second = server.client("second").await;
     let mut small = server.client("small").await;
     small.subscribe("t", QoS::AtLeastOnce).await;
     // A QoS 1 PUBLISH to `t` with identifier 1 and a 400 KiB payload.

@@ -47,7 +47,8 @@ fn summary(publish: &Publish) -> (&str, &[u8], QoS, bool) {
 #[tokio::test]
 async fn new_subscribers_get_the_last_retained_message() {
     let server = TestServer::local().await;
-    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
+    let mut sensor = server.client("sensor").await;
+    let mut live = server.client("live").await;
     let as_published = SubscribeOptions {
         retain_as_published: true,
         ..SubscribeOptions::new(QoS::AtMostOnce)
@@ -100,7 +101,8 @@ async fn new_subscribers_get_the_last_retained_message() {
 #[tokio::test]
 async fn an_empty_payload_clears_the_topic() {
     let server = TestServer::local().await;
-    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
+    let mut sensor = server.client("sensor").await;
+    let mut live = server.client("live").await;
     publish_retained(&mut sensor, "x", b"1").await;
     live.subscribe("x", QoS::AtMostOnce).await;
     assert!(live.next_message().await.retain);
@@ -216,7 +218,8 @@ async fn message_that_cannot_be_retained_is_not_delivered() {
     config.acl = vec![allow("anonymous", &["#"], &["#"])];
     config.acl[0].retain = Some(filters(&["state/#"]));
     let server = TestServer::with_config(config).await;
-    let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
+    let mut sensor = server.client("sensor").await;
+    let mut live = server.client("live").await;
     live.subscribe("#", QoS::AtMostOnce).await;
     let cases = [
         ("other", ReasonCode::NotAuthorized),

@@ -87,7 +87,8 @@ async fn connection_ends_with_its_credential() {
 async fn banned_client_does_not_take_a_session_over() {
     let server = TestServer::local().await;
     let mut connected = server.client("id").await;
-    let (clients, until) = ("client-id:id".parse().unwrap(), None);
+    let clients = "client-id:id".parse().unwrap();
+    let until = None;
     server.security.set_bans([Ban { clients, until }]);
     let refused = Client::try_connect(server.addr, ConnectOptions::v5("id")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::Banned));
@@ -118,7 +119,8 @@ async fn connection_ends_when_its_method_or_rule_is_removed() {
     let mut open = config("#");
     open.listeners[0].common.auth.push(AuthMethod::Anonymous);
     open.acl.push(allow("anonymous", &["#"], &[]));
-    let (mut without_method, mut without_rule) = (open.clone(), open.clone());
+    let mut without_method = open.clone();
+    let mut without_rule = open.clone();
     without_method.listeners[0].common.auth.pop();
     without_rule.acl.pop();
     for closed in [without_method, without_rule] {
@@ -175,7 +177,8 @@ async fn retained_message_is_withheld_until_its_publisher_is_authorized_again() 
 
 #[tokio::test]
 async fn withheld_retained_messages_give_way_to_new_ones() {
-    let (mut before, mut after) = (config("a/#"), config("b/#"));
+    let mut before = config("a/#");
+    let mut after = config("b/#");
     before.limits.max_retained = Count::new(2);
     after.limits.max_retained = Count::new(2);
     let server = TestServer::with_config(before).await;
@@ -226,7 +229,8 @@ async fn offline_session_neither_queues_nor_resends_withdrawn_topics() {
 
 #[tokio::test]
 async fn claims_and_listener_of_a_session_survive_a_restart() {
-    let (disk, mut config) = (Disk::new(), config("site/{claim.site}/#"));
+    let disk = Disk::new();
+    let mut config = config("site/{claim.site}/#");
     let mut second = config.listeners[0].clone();
     second.name = "second".into();
     config.listeners.push(second);

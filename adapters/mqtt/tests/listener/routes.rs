@@ -607,7 +607,8 @@ async fn reserved_user_properties_are_stripped() {
     let mut config = config();
     config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
-    let (mut a, mut b) = (server.client("a").await, server.client("b").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client("b").await;
     b.subscribe("x", QoS::AtMostOnce).await;
     let mut publish = message("x", b"", QoS::AtMostOnce);
     let pairs = [
@@ -676,14 +677,16 @@ async fn delivery_completes_when_every_session_has_acknowledged() {
     let mut config = config();
     config.egress = vec![egress("out", AckOn::Receipt)];
     let server = TestServer::start(config, route_table).await;
-    let (mut a, mut b) = (server.client("a").await, server.client_v4("b").await);
+    let mut a = server.client("a").await;
+    let mut b = server.client_v4("b").await;
     a.subscribe("cmd/#", QoS::AtLeastOnce).await;
     b.subscribe("cmd/7/open", QoS::AtLeastOnce).await;
     let mut marked = envelope("cmd.7.open", b"now");
     marked.via.push([0xab; 8]).unwrap();
     let pending_outcome = probe.push(marked);
     let mut pending_outcome = Box::pin(pending_outcome);
-    let (first, second) = (a.next_message().await, b.next_message().await);
+    let first = a.next_message().await;
+    let second = b.next_message().await;
     assert_eq!(
         (first.topic.as_str(), &first.payload[..]),
         ("cmd/7/open", &b"now"[..])

@@ -52,7 +52,8 @@ impl ScramClient {
     fn client_final(&mut self, challenge: &[u8]) -> Bytes {
         let challenge = std::str::from_utf8(challenge).unwrap();
         let field = |index: usize| challenge.split(',').nth(index).unwrap().split_at(2).1;
-        let (nonce, salt) = (field(0), BASE64.decode(field(1).as_bytes()).unwrap());
+        let nonce = field(0);
+        let salt = BASE64.decode(field(1).as_bytes()).unwrap();
         assert!(nonce.starts_with("abc") && nonce.len() > 20);
         let mut salted = [0; 32];
         let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;

@@ -66,8 +66,8 @@ async fn every_message_reaches_one_member() {
 #[tokio::test]
 async fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
     let server = TestServer::local().await;
-    let (mut leaving, mut remaining) =
-        (worker(&server, "a", 9).await, worker(&server, "b", 9).await);
+    let mut leaving = worker(&server, "a", 9).await;
+    let mut remaining = worker(&server, "b", 9).await;
     let mut producer = server.client("boss").await;
     let mut unacked = Vec::new();
     for index in 0..8u8 {
@@ -99,7 +99,8 @@ async fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
 #[tokio::test]
 async fn rejected_message_is_not_reassigned() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (worker(&server, "a", 9).await, worker(&server, "b", 9).await);
+    let mut a = worker(&server, "a", 9).await;
+    let mut b = worker(&server, "b", 9).await;
     let mut producer = server.client("boss").await;
     producer.publish_acked("work/x", b"").await;
     let publish = a.next_message().await;
@@ -115,7 +116,8 @@ async fn rejected_message_is_not_reassigned() {
 #[tokio::test]
 async fn sent_qos2_message_is_not_reassigned() {
     let server = TestServer::local().await;
-    let (mut a, mut b) = (worker(&server, "a", 1).await, server.client("b").await);
+    let mut a = worker(&server, "a", 1).await;
+    let mut b = server.client("b").await;
     a.subscribe(SHARED_FILTER, QoS::ExactlyOnce).await;
     let mut producer = server.client("boss").await;
     for payload in [b"1", b"2"] {
@@ -179,7 +181,8 @@ async fn a_request_goes_to_one_of_shared_responders() {
     let mut config = config();
     config.egress = vec![egress("ask", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
-    let (mut a, mut b) = (worker(&server, "a", 9).await, worker(&server, "b", 9).await);
+    let mut a = worker(&server, "a", 9).await;
+    let mut b = worker(&server, "b", 9).await;
     let deadline = tokio::time::Instant::now() + Duration::from_secs(5);
     for round in 0..2 {
         let request = envelope("work.x", b"?");

@@ -63,10 +63,8 @@ async fn acknowledgements_wait_for_the_store() {
     other.pubrec().await;
     let packet_id = client.next_message().await.packet_id.unwrap();
 
-    let (mut qos1, mut qos2) = (
-        message("x", b"1", QOS1),
-        message("x", b"2", QoS::ExactlyOnce),
-    );
+    let mut qos1 = message("x", b"1", QOS1);
+    let mut qos2 = message("x", b"2", QoS::ExactlyOnce);
     (qos1.packet_id, qos2.packet_id) = (Some(id(6)), Some(id(7)));
     let ack = |id| Ack::new(id, ReasonCode::Success);
     let cases = [
@@ -240,7 +238,8 @@ async fn full_store_rejects_publishes_and_recovers() {
 /// Completes the delivery of `count` messages, and returns their topics and QoS.
 async fn drain(client: &mut Client, count: usize) -> Vec<(String, QoS)> {
     let ack = |id| Ack::new(id, ReasonCode::Success);
-    let (mut messages, mut unreleased) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut unreleased = 0;
     while messages.len() < count || unreleased > 0 {
         match client.next().await.unwrap() {
             Packet::Publish(publish) => {
@@ -402,7 +401,8 @@ async fn subscription_survives_the_loss_of_either_copy() {
 #[tokio::test]
 async fn lost_subscriptions_are_reported_after_a_refused_connection_and_a_restart() {
     for restarts in [false, true] {
-        let (disk, mut config) = (Disk::new(), persistent_config());
+        let disk = Disk::new();
+        let mut config = persistent_config();
         config.listeners[0].common.handshake_timeout = Some(Time::new(1000));
         let server = TestServer::with_disk(config.clone(), &disk).await;
         let mut reader = Client::connect(server.addr, persistent_options("r")).await;

@@ -183,10 +183,8 @@ fn a_takeover_is_logged_with_both_addresses() {
         let server = TestServer::local().await;
         let old = server.client("same\"id").await;
         let new = server.client("same\"id").await;
-        let (old, new) = (
-            old.stream.local_addr().unwrap(),
-            new.stream.local_addr().unwrap(),
-        );
+        let old = old.stream.local_addr().unwrap();
+        let new = new.stream.local_addr().unwrap();
         let line = log.find("session taken over").unwrap();
         assert!(line.contains(&format!("old_address={old}")), "{line}");
         assert!(line.contains(&format!("new_address={new}")), "{line}");

@@ -182,7 +182,8 @@ async fn connect_and_publish(
     let _: std::io::Result<()> = tls.flush().await;
     let mut decoder = Decoder::client(Version::V5, Limits::default());
     let mut input = BytesMut::new();
-    let (mut connack, mut puback) = (None, None);
+    let mut connack = None;
+    let mut puback = None;
     loop {
         while let Decoded::Packet(packet) = decoder.decode(&mut input).unwrap() {
             match packet {
@@ -203,7 +204,8 @@ async fn connect_and_publish(
 
 #[tokio::test]
 async fn tls_without_client_certificates() {
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
     let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
     let codes =
         connect_and_publish(connect_tls(&server, &pki, None).await.unwrap(), None, "x").await;
@@ -236,8 +238,10 @@ async fn tls_without_client_certificates() {
 /// Browsers offer the ALPN protocol `http/1.1`.
 #[tokio::test]
 async fn websocket_over_tls_with_a_client_certificate() {
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
-    let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
+    let required = ClientAuth::Required;
+    let auth = AuthMethod::ClientCert;
     let websocket = Some(WebSocket::default());
     let server = start_with(&pki, dir.path(), required, auth, websocket).await;
     let press = pki.issue("press-7", &[]);
@@ -257,7 +261,8 @@ async fn websocket_over_tls_with_a_client_certificate() {
 /// subject. A user name is ignored.
 #[tokio::test]
 async fn client_certificate_authenticates_the_client() {
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
     let server = start(
         &pki,
         dir.path(),
@@ -313,7 +318,8 @@ async fn client_certificate_authenticates_the_client() {
 #[tokio::test]
 async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
     use rustls::version::{TLS12, TLS13};
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
     let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
     for version in [&TLS12, &TLS13] {
         let config = Arc::new(client_config(&pki, None, &[version]));
@@ -342,7 +348,8 @@ async fn revoked_certificate_is_disconnected_and_refused() {
         CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams,
         SerialNumber, date_time_ymd,
     };
-    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
     let issue = |serial: u8| {
         let mut params = CertificateParams::new(Vec::<String>::new()).unwrap();
         params.serial_number = Some(SerialNumber::from(vec![serial]));
@@ -365,7 +372,8 @@ async fn revoked_certificate_is_disconnected_and_refused() {
         key_identifier_method: KeyIdMethod::Sha256,
     };
     let list = list.signed_by(&pki.ca).unwrap().pem().unwrap();
-    let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
+    let required = ClientAuth::Required;
+    let auth = AuthMethod::ClientCert;
     let config = tls_config(&pki, dir.path(), required, auth, None, Some(list));
     let mut before = config.clone();
     before.listeners[0]
@@ -406,8 +414,11 @@ async fn log_in(
 
 #[tokio::test]
 async fn renewed_certificate_keeps_its_session_across_a_restart() {
-    let (pki, dir, disk) = (Pki::new(), tempfile::tempdir().unwrap(), Disk::new());
-    let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::new();
+    let required = ClientAuth::Required;
+    let auth = AuthMethod::ClientCert;
     let mut config = tls_config(&pki, dir.path(), required, auth, None, None);
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     for is_restored in [false, true] {

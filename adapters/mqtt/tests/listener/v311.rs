@@ -113,7 +113,8 @@ async fn reused_packet_id_is_forwarded_again() {
     let mut config = config();
     config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
-    let (mut v4, mut v5) = (server.client_v4("v4").await, server.client("v5").await);
+    let mut v4 = server.client_v4("v4").await;
+    let mut v5 = server.client("v5").await;
     probe.hold();
     let mut publish = message("x", b"", QoS::AtLeastOnce);
     publish.packet_id = weida_mqtt::codec::PacketId::new(7);

@@ -156,7 +156,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocketClient<S> {
         if rest.len() < 2 {
             return None;
         }
-        let (head, length) = (rest.get_u8(), rest.get_u8());
+        let head = rest.get_u8();
+        let length = rest.get_u8();
         assert!(length < 128, "a server never masks");
         let length = match length {
             126 if rest.len() >= 2 => usize::from(rest.get_u16()),

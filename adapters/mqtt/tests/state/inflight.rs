@@ -35,7 +35,8 @@ fn identifier_in_use_blocks_its_next_sequence_number() {
 #[test]
 fn outbound_qos2_state_transitions() {
     let mut window = OutboundWindow::new(2);
-    let (one, two) = (id(1), id(2));
+    let one = id(1);
+    let two = id(2);
     window.begin(one, QoS::ExactlyOnce).unwrap();
     window.begin(two, QoS::ExactlyOnce).unwrap();
     assert!(window.begin(id(3), QoS::ExactlyOnce).is_err());

@@ -125,7 +125,8 @@ fn state_transitions_match_the_table() {
         let Packet::Connack(connack) = connection.accept(AcceptParams::default(), now) else {
             panic!()
         };
-        let (next_state, code) = (connection.state(), connack.reason.code());
+        let next_state = connection.state();
+        let code = connack.reason.code();
         writeln!(
             table,
             "{state:14} {:11} -> {next_state:14} CONNACK {code:#04x}",

@@ -161,9 +161,11 @@ impl ServerChecker {
 
     /// Reports a route that is configured for larger messages than the server accepts.
     fn check_payload_limit(&self, route: &RouteSpec) -> Option<CheckResult> {
-        let (needed, limit) = (route.route.max_message_bytes, self.server_info.max_payload);
+        let needed = route.route.max_message_bytes;
+        let limit = self.server_info.max_payload;
         (route.sets_max_message_bytes && needed > limit).then(|| {
-            let (configured, limit) = (format_size(needed as u64), format_size(limit as u64));
+            let configured = format_size(needed as u64);
+            let limit = format_size(limit as u64);
             check_failure(
                 format!(
                     "the route allows messages of {configured}, but the server accepts {limit}"
@@ -241,10 +243,11 @@ impl ServerChecker {
     }
 
     async fn check_consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
-        let (name, config) = (&spec.stream, &spec.config);
+        let name = &spec.stream;
+        let config = &spec.config;
         let texts = |subjects: &[Subject]| subjects.iter().map(Subject::to_string).collect();
-        let (filters, declared): (Vec<_>, Vec<_>) =
-            (texts(&spec.filters), texts(&config.stream_subjects));
+        let filters: Vec<_> = texts(&spec.filters);
+        let declared: Vec<_> = texts(&config.stream_subjects);
         if filters.len() > 1 && !self.server_info.is_at_least(2, 10) {
             return Ok(check_failure(
                 format!(
@@ -290,10 +293,8 @@ impl ServerChecker {
         let request = format!("CONSUMER.INFO.{name}.{consumer}");
         let found = self.config(request, code::NO_CONSUMER).await?;
         let object = format!("consumer `{consumer}` of stream `{name}`");
-        let (is_managed, ensure) = (
-            config.manages_consumer(),
-            "set `provision = \"ensure\"` in `from`",
-        );
+        let is_managed = config.manages_consumer();
+        let ensure = "set `provision = \"ensure\"` in `from`";
         let Some(found) = found else {
             return Ok(match is_managed {
                 true => Ok(format!(

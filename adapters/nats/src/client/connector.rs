@@ -53,7 +53,8 @@ pub(crate) trait RouteHandler: Send {
 
 impl<H: ConnectionHandler> RouteHandler for H {
     fn run(self: Box<Self>, route: RouteConnector) -> BoxFuture<'static, ()> {
-        let (pool, stop) = (route.broker.pool.clone(), route.context.stop.clone());
+        let pool = route.broker.pool.clone();
+        let stop = route.context.stop.clone();
         let status = route.context.metrics.status.connection();
         let mut connector = HandlerConnector {
             route,

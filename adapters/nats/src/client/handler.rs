@@ -109,7 +109,8 @@ impl ConnectionContext {
         connection: &mut Connection,
         mut on_message: impl FnMut(MessageRef<'_>),
     ) -> Result<(), Disconnect> {
-        let (ping, limit) = (connection.ping(), connection.response_timeout);
+        let ping = connection.ping();
+        let limit = connection.response_timeout;
         let confirmed = timeout(limit, async {
             loop {
                 match connection.next_event()? {

@@ -48,7 +48,8 @@ fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     for (index, char) in inner.char_indices() {
         match char {
             '"' if !escaped => {
-                let (word, rest) = (&inner[..index], &inner[index + 1..]);
+                let word = &inner[..index];
+                let rest = &inner[index + 1..];
                 let word = match word.contains('\\') {
                     true => Cow::Owned(unescape(word)),
                     false => Cow::Borrowed(word),
@@ -67,7 +68,8 @@ fn unescape(mut text: &str) -> String {
     while let Some((before, escape)) = text.split_once('\\') {
         out.push_str(before);
         let mut chars = escape.chars();
-        let (kind, rest) = (chars.next(), chars.as_str());
+        let kind = chars.next();
+        let rest = chars.as_str();
         let digits = match kind {
             Some('u') => 4,
             Some('U') => 8,

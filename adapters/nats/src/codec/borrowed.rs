@@ -197,8 +197,10 @@ mod tests {
 
     #[test]
     fn publish_uses_hpub_only_with_headers() {
-        let (subject, inbox) = ("a.b".parse().unwrap(), "in".parse().unwrap());
-        let (mut headers, mut out) = (HeaderList::new(), BytesMut::new());
+        let subject = "a.b".parse().unwrap();
+        let inbox = "in".parse().unwrap();
+        let mut headers = HeaderList::new();
+        let mut out = BytesMut::new();
         for reply in [None, Some((&inbox, 7))] {
             let publish = PublishRef {
                 subject: &subject,

@@ -96,7 +96,8 @@ impl<'a> ControlOp<'a> {
     ///
     /// Returns the [`Violation`] that ends the connection.
     pub fn parse(src: &'a [u8]) -> Result<Option<(Self, usize)>, Violation> {
-        let (end, max_bytes) = (memchr::memchr(b'\n', src), MAX_INFO_BYTES);
+        let end = memchr::memchr(b'\n', src);
+        let max_bytes = MAX_INFO_BYTES;
         if end.unwrap_or(src.len()) > max_bytes {
             return Err(Violation::LineTooLong { max_bytes });
         }

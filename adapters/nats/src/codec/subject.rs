@@ -37,7 +37,8 @@ pub fn is_filter(subject: &str) -> bool {
 /// ```
 #[must_use]
 pub fn matches(filter: &str, subject: &str) -> bool {
-    let (mut filter, mut subject) = (filter.split('.'), subject.split('.'));
+    let mut filter = filter.split('.');
+    let mut subject = subject.split('.');
     loop {
         match (filter.next(), subject.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
@@ -50,7 +51,8 @@ pub fn matches(filter: &str, subject: &str) -> bool {
 /// Returns whether `outer` matches every subject that `inner` matches.
 #[must_use]
 pub fn covers(outer: &str, inner: &str) -> bool {
-    let (mut outer, mut inner) = (outer.split('.'), inner.split('.'));
+    let mut outer = outer.split('.');
+    let mut inner = inner.split('.');
     loop {
         match (outer.next(), inner.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
@@ -63,7 +65,8 @@ pub fn covers(outer: &str, inner: &str) -> bool {
 /// Returns whether some subject matches both filters.
 #[must_use]
 pub fn overlap(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
+    let mut one = one.split('.');
+    let mut other = other.split('.');
     loop {
         match (one.next(), other.next()) {
             (Some(">"), Some(_)) | (Some(_), Some(">")) | (None, None) => return true,

@@ -59,7 +59,8 @@ impl MappedProperties<'_> {
         envelope.content_type = content_type(self.headers, &mut envelope.headers)?;
         envelope.trace = self.trace();
         let trace = envelope.trace.as_deref();
-        let (has_parent, has_state) = (trace.is_some(), trace.is_some_and(|t| t.state.is_some()));
+        let has_parent = trace.is_some();
+        let has_state = trace.is_some_and(|t| t.state.is_some());
         let mut has_msg_id = false;
         for (name, value) in self.headers.iter() {
             match name {
@@ -182,7 +183,8 @@ fn parse_ttl(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    let (mut total, mut number) = (Duration::ZERO, String::new());
+    let mut total = Duration::ZERO;
+    let mut number = String::new();
     for char in text.chars() {
         let unit = match char {
             '0'..='9' if number.len() < 9 => {

@@ -123,8 +123,9 @@ mod tests {
 
     #[test]
     fn change_is_later_than_earlier_copies_despite_a_slow_clock() {
-        let (mut clock, own, mut copy) =
-            (ChangeClock::default(), HeaderList::new(), HeaderList::new());
+        let mut clock = ChangeClock::default();
+        let own = HeaderList::new();
+        let mut copy = HeaderList::new();
         copy.push(STORED_TIME, "500").unwrap();
         assert_eq!(clock.observe(&own, 10), 10);
         assert_eq!(clock.observe(&copy, 11), 500);

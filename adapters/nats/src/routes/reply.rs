@@ -89,7 +89,8 @@ pub(super) fn from_reply(reply: &Reply) -> HeaderList {
 
 /// Returns the headers that tell a requester why it gets no reply.
 pub(super) fn from_failure(outcome: &Outcome) -> HeaderList {
-    let (mut headers, failure) = (HeaderList::new(), RequestFailure::of(outcome));
+    let mut headers = HeaderList::new();
+    let failure = RequestFailure::of(outcome);
     match (failure, outcome) {
         (RequestFailure::UnknownEndpoint, _) => {
             let _: Result<(), _> = headers.set_status(NO_RESPONDERS); // The status is valid.

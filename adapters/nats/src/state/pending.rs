@@ -78,7 +78,8 @@ impl PendingAcks {
         self.entries
             .get(&ack_subject.stream_seq)
             .is_some_and(|entry| {
-                let (old, new) = (entry.ack_subject.timestamp, ack_subject.timestamp);
+                let old = entry.ack_subject.timestamp;
+                let new = ack_subject.timestamp;
                 old != new && old != 0 && new != 0
             })
     }

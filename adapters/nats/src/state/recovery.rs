@@ -144,11 +144,9 @@ mod tests {
 
     #[test]
     fn recovery_ends_if_another_client_has_the_messages() {
-        let (ack_wait, pending, start) = (
-            Duration::from_secs(30),
-            PendingAcks::default(),
-            Instant::now(),
-        );
+        let ack_wait = Duration::from_secs(30);
+        let pending = PendingAcks::default();
+        let start = Instant::now();
         let state = |ack_floor| ConsumerState {
             ack_floor,
             ack_pending: 3,
@@ -160,7 +158,8 @@ mod tests {
             recovery.check(&state(10), &pending, start),
             "the other client has acknowledged the messages"
         );
-        let (mut now, mut pulls) = (start, 0);
+        let mut now = start;
+        let mut pulls = 0;
         while !recovery.check(&state(7), &pending, now) {
             if recovery.pull_count(&pending, 5, now) > 0 {
                 pulls += 1;

@@ -86,7 +86,9 @@ fn server_op() -> impl Strategy<Value = ServerOp> {
 /// Decodes `wire`, split into chunks of the given sizes.
 fn decode_in_chunks<O: Op + Debug>(wire: &[u8], sizes: &[usize]) -> Vec<O> {
     let mut decoder = Decoder::new(Limits::default());
-    let (mut buffer, mut seen, mut rest) = (BytesMut::new(), Vec::new(), wire);
+    let mut buffer = BytesMut::new();
+    let mut seen = Vec::new();
+    let mut rest = wire;
     let mut sizes = sizes.iter().cycle();
     while !rest.is_empty() {
         let (chunk, after) = rest.split_at((*sizes.next().unwrap()).clamp(1, rest.len()));

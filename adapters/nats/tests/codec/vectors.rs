@@ -133,7 +133,8 @@ fn nats_ping_pong_ok_err() {
 #[test]
 fn adapter_encodes_the_operations_of_a_client() {
     use weida_nats::codec::ClientOp as Op;
-    let (subject, group) = (&"a.>".parse().unwrap(), "gw".parse().unwrap());
+    let subject = &"a.>".parse().unwrap();
+    let group = "gw".parse().unwrap();
     let subscribe = |queue| Op::Subscribe {
         subject,
         queue,

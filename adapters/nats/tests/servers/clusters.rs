@@ -47,7 +47,8 @@ async fn killing_stream_leaders_loses_no_message() {
     );
     fixture.wait_connected("in").await;
     for round in 0..ROUNDS {
-        let (client, out) = (&client, &out);
+        let client = &client;
+        let out = &out;
         let sends = stream::iter(0..MESSAGES).for_each_concurrent(32, |number| async move {
             let payload = format!("{round}-{number}");
             let message = envelope("out.x", payload.clone());

@@ -386,7 +386,8 @@ pub(crate) async fn publish_raw(server: &Server, subject: &str, headers: &[u8], 
         op.encode(&mut wire);
     }
     socket.write_all(&wire).await.unwrap();
-    let (mut decoder, mut read) = (Decoder::<ServerOp>::new(Limits::default()), BytesMut::new());
+    let mut decoder = Decoder::<ServerOp>::new(Limits::default());
+    let mut read = BytesMut::new();
     loop {
         match decoder.decode(&mut read).unwrap() {
             Decoded::Op(ServerOp::Pong) => return,

@@ -185,11 +185,9 @@ fn sign_jwt(signer: &KeyPair, holder: &KeyPair, claims: Value) -> String {
 }
 
 async fn credentials_file_works_until_its_jwt_expires(version: Version) {
-    let (operator, account, user) = (
-        KeyPair::new_operator(),
-        KeyPair::new_account(),
-        KeyPair::new_user(),
-    );
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     let operator_claims = json!({ "name": "o", "nats": { "type": "operator", "version": 2 } });
     let no_limit = json!({
         "subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1,

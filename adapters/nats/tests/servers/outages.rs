@@ -102,7 +102,8 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
     let mut gateways = Gateways::start(&server);
     let out = gateways.out.subscribe();
     for round in 0..ROUNDS {
-        let (client, out) = (&client, &out);
+        let client = &client;
+        let out = &out;
         let sends = stream::iter(0..messages).for_each_concurrent(64, |number| async move {
             let payload = format!("{round}-{number}");
             tokio::join!(
@@ -224,7 +225,8 @@ async fn stream_stores_each_message_once_across_server_kills(version: Version) {
     let sends = async {
         for round in 0..20 {
             let messages = (0..100).map(|number| {
-                let (out, first) = (&out, envelope("orders.x", format!("{round}-{number}")));
+                let out = &out;
+                let first = envelope("orders.x", format!("{round}-{number}"));
                 async move {
                     // Resend the same message, as a route does without an acknowledgement.
                     while push(out, first.clone()).await != Outcome::Accepted {

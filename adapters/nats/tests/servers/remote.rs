@@ -68,7 +68,8 @@ async fn jetstream_works_over_websocket(version: Version) {
 }
 
 async fn pin_applies_to_every_connection(version: Version) {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let certificate = TestCa::new().unwrap().server(&["elsewhere"]).unwrap();
     let (cert, key) = certificate.write_to(dir.path(), "server").unwrap();
     let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}");
@@ -123,7 +124,8 @@ async fn jetstream_of_another_account_is_reached_by_its_prefix(version: Version)
 }
 
 async fn jetstream_of_another_domain_is_reached_through_a_leaf_node(version: Version) {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let jetstream = |domain: &str| {
         let store = dir.path().join(domain);
         format!("server_name: {domain}\njetstream: {{ domain: {domain}, store_dir: {store:?} }}")

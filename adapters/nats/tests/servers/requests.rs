@@ -180,8 +180,8 @@ async fn multiple_replies_are_collected_into_one(version: Version) {
     let client = connect_client(&server).await;
     let mut responders = JoinSet::new();
     for _ in 0..3 {
-        let (mut requests, publisher) =
-            (client.0.subscribe("who").await.unwrap(), client.0.clone());
+        let mut requests = client.0.subscribe("who").await.unwrap();
+        let publisher = client.0.clone();
         responders.spawn(async move {
             while let Some(message) = requests.next().await {
                 publisher

@@ -73,7 +73,8 @@ async fn shutdown_does_not_return_at_most_once_messages_in_flight(version: Versi
     let mut source = stream_source("in", orders());
     source.spec.route.delivery = DeliveryClass::AtMostOnce;
     source.spec.accepts_loss = true;
-    let (drain_timeout, broker) = (Duration::from_millis(100), broker_config(&server));
+    let drain_timeout = Duration::from_millis(100);
+    let broker = broker_config(&server);
     let fixture = Fixture::start_with(
         drain_timeout,
         &broker,
@@ -103,7 +104,8 @@ async fn queue_group_loses_nothing_when_a_server_shuts_down(version: Version) {
     warm_up(&client, "a", &probe).await;
     // Continue until 100 messages were published after the reconnect.
     let publishes = async {
-        let (mut sent, mut after_reconnect) = (0, 0);
+        let mut sent = 0;
+        let mut after_reconnect = 0;
         while after_reconnect < 100 {
             client.publish("a", &sent.to_string()).await;
             sent += 1;

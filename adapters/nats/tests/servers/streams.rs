@@ -266,7 +266,8 @@ async fn resent_publish_is_deduplicated(version: Version) {
     fixture.wait_connected("out").await;
     let mut pushes = JoinSet::new();
     for number in 0..100 {
-        let (out, first) = (out.clone(), envelope("orders.new", number.to_string()));
+        let out = out.clone();
+        let first = envelope("orders.new", number.to_string());
         pushes.spawn(async move {
             let duplicate = first.clone();
             for message in [first, duplicate] {

@@ -92,7 +92,8 @@ pub(crate) fn spec(
     sinks: Vec<TestEndpoint>,
     drain_timeout: Duration,
 ) -> ComponentSpec<NatsAdapter> {
-    let (section, out) = (broker.section(), &mut Diagnostics::default());
+    let section = broker.section();
+    let out = &mut Diagnostics::default();
     let mut reader = section.reader();
     let instance = Instance {
         name: "n".into(),
@@ -136,7 +137,8 @@ impl RunningAdapter {
         let mut cx = route_table.context();
         cx.status = weida_bridge::adapter::status::BrokerStatus::new(&cx.metrics);
         let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
-        let (stop, mut task) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut task = JoinSet::new();
         let run = built.unwrap().unwrap().1.run(stop.clone());
         task.spawn(async move { run.await.unwrap() });
         Self { cx, stop, task }

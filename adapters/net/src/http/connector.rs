@@ -39,7 +39,8 @@ impl HttpEndpoint {
     pub(super) fn origin(&self) -> Uri {
         let origin = match self {
             Self::Url(url) => {
-                let (text, port) = (url.to_string(), if url.tls { ":443" } else { ":80" });
+                let text = url.to_string();
+                let port = if url.tls { ":443" } else { ":80" };
                 // A host that is invalid here does not resolve either.
                 text.strip_suffix(port).unwrap_or(&text).parse().ok()
             }

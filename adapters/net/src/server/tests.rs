@@ -31,7 +31,8 @@ fn new_ca() -> CertifiedIssuer<'static, KeyPair> {
 
 impl Fixture {
     fn new() -> Self {
-        let (folder, ca) = (tempfile::tempdir().unwrap(), new_ca());
+        let folder = tempfile::tempdir().unwrap();
+        let ca = new_ca();
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         let write = |name: &str, pem: String| {
@@ -56,7 +57,8 @@ impl Fixture {
 
     /// Returns a client that remembers session tickets, with a certificate that lasts `lifetime`.
     fn client(&self, serial: u64, lifetime: Duration) -> TlsConnector {
-        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
         params.serial_number = Some(serial.into());
         params.not_after = (SystemTime::now() + lifetime).into();
         let chain = vec![params.signed_by(&key, &self.ca).unwrap().der().clone()];
@@ -108,7 +110,8 @@ async fn expired_certificate_ends_its_connection_and_cannot_resume() {
 #[tokio::test(start_paused = true)]
 async fn reload_rejects_only_the_clients_that_it_no_longer_trusts() {
     let mut fixture = Fixture::new();
-    let (thief, other) = (fixture.client(SERIAL, YEAR), fixture.client(8, YEAR));
+    let thief = fixture.client(SERIAL, YEAR);
+    let other = fixture.client(8, YEAR);
     let (stolen, _) = fixture.connect(&thief).await.unwrap();
     let (bystander, _) = fixture.connect(&other).await.unwrap();
     let list = CertificateRevocationListParams {

@@ -79,7 +79,8 @@ impl ReadBatching {
 
     /// Returns whether the next read should wait for a tick. Call this when the socket is empty.
     pub(super) fn should_wait(&mut self, now: Instant) -> bool {
-        let (traffic, elapsed) = (self.traffic, now.saturating_duration_since(self.since));
+        let traffic = self.traffic;
+        let elapsed = now.saturating_duration_since(self.since);
         let was_idle = std::mem::replace(&mut self.last_call, now) + IDLE_AFTER <= now;
         self.phase = match self.phase {
             Phase::Measuring if was_idle => Phase::Measuring,
@@ -130,7 +131,9 @@ mod tests {
     fn simulate(rate: u32, window: u32, record: impl Fn(&mut ReadBatching, usize)) -> (f64, u32) {
         let mut now = Instant::now();
         let end = now + Duration::from_secs(SECONDS.into());
-        let (mut batching, mut messages, mut delays) = (ReadBatching::new(now), 0, 0);
+        let mut batching = ReadBatching::new(now);
+        let mut messages = 0;
+        let mut delays = 0;
         while now < end {
             let (time, count) = match batching.should_wait(now) {
                 true => (TICK, window.min(rate / 1000)),
@@ -169,7 +172,8 @@ mod tests {
     #[test]
     fn silence_before_a_burst_does_not_lower_the_measured_rate() {
         let mut now = Instant::now();
-        let (mut batching, mut delays) = (ReadBatching::new(now), 0);
+        let mut batching = ReadBatching::new(now);
+        let mut delays = 0;
         for _ in 0..20 {
             for _ in 0..100 {
                 let is_delayed = batching.should_wait(now);

@@ -113,7 +113,8 @@ mod tests {
             let mut roots = RootCertStore::empty();
             roots.add(chain[1].clone()).unwrap();
             let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
-            let (verifier, host) = (verifier.build().unwrap(), "localhost".try_into().unwrap());
+            let verifier = verifier.build().unwrap();
+            let host = "localhost".try_into().unwrap();
             let verify = |der: &[u8]| {
                 verifier.verify_server_cert(&der.into(), &[], &host, &[], UnixTime::now())
             };

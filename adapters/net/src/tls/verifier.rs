@@ -85,10 +85,8 @@ impl BrokerVerifier {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let (parsed, all) = (
-            ParsedCertificate::try_from(certificate)?,
-            self.algorithms.all,
-        );
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let all = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
         verify_server_name(&parsed, self.name.as_ref().unwrap_or(name))
     }

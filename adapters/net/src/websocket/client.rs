@@ -75,7 +75,8 @@ fn check_response(
     target: &WebSocketTarget,
     key: &str,
 ) -> Result<(), Disconnect> {
-    let (status, headers) = (response.status(), response.headers());
+    let status = response.status();
+    let headers = response.headers();
     if status != StatusCode::SWITCHING_PROTOCOLS {
         let reason = "the server refused the WebSocket upgrade";
         let detail = format!("HTTP {status} for the path {}", target.path());

@@ -66,7 +66,8 @@ impl FrameDecoder {
 
     /// Moves the payload in `bytes` to the front, and returns its length.
     pub(super) fn strip(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut offset, mut payload_len) = (0, 0);
+        let mut offset = 0;
+        let mut payload_len = 0;
         while offset < bytes.len() && self.end.is_none() {
             let Some(frame) = &mut self.frame else {
                 if let Err(code) = self.on_header_byte(bytes[offset]) {

@@ -71,7 +71,8 @@ impl WeidaComponent {
         shared.queue_tasks(update.tasks);
 
         *cx.shared::<Inspector>().0.lock() = Arc::downgrade(&shared);
-        let (component, peers) = (Self(Arc::clone(&shared)), cx.shared::<Peers>());
+        let component = Self(Arc::clone(&shared));
+        let peers = cx.shared::<Peers>();
         let task = Task::after(async move {
             shared.open_listeners().await?;
             let weak = Arc::downgrade(&shared);
@@ -315,7 +316,8 @@ impl PreparedUpdate {
     /// The ACLs are applied before the paths are bound, because binding a publisher authorizes the
     /// subscriptions that are pending at its path.
     fn apply(&mut self) {
-        let (context, tasks) = (&self.shared.context, &mut self.tasks);
+        let context = &self.shared.context;
+        let tasks = &mut self.tasks;
         context.trust.update(self.trust.clone());
         for listener in &self.listeners {
             listener.configure(&self.acl, self.routes.publish_paths());

@@ -108,8 +108,10 @@ impl ListenerAccess {
             datagrams: AtomicU64::new(0),
         }));
 
-        let (acl, connection) = (self.acl.clone(), connection.clone());
-        let (mut acl_changed, evicted) = (self.acl_changed.subscribe(), permit.evicted());
+        let acl = self.acl.clone();
+        let connection = connection.clone();
+        let mut acl_changed = self.acl_changed.subscribe();
+        let evicted = permit.evicted();
         let authorize = {
             let connection = connection.clone();
             move || {

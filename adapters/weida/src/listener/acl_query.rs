@@ -49,7 +49,8 @@ impl AclQueryServer {
             while replies.len() < MAX_CONCURRENT
                 && let Some((permit, request)) = queue.pop()
             {
-                let (acl, publish_paths) = (self.acl.clone(), self.publish_paths.load_full());
+                let acl = self.acl.clone();
+                let publish_paths = self.publish_paths.load_full();
                 replies.spawn(async move {
                     let _permit = permit;
                     let replying = reply(request, &acl, &publish_paths);

@@ -484,10 +484,13 @@ pub(crate) fn unwrap_payload(envelope: &mut Envelope) -> Option<()> {
         .text()
         .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
     envelope.topic = Topic::new(&WEIDA, topic);
-    let (has_content_type, content_type) = (input.byte()? != 0, input.text()?);
+    let has_content_type = input.byte()? != 0;
+    let content_type = input.text()?;
     envelope.content_type = has_content_type.then(|| content_type.into());
     for _ in 0..input.number()? {
-        let (code, name, value) = (input.byte()?, input.text()?, input.text()?);
+        let code = input.byte()?;
+        let name = input.text()?;
+        let value = input.text()?;
         push_header(envelope, name, value, code)?;
     }
     envelope.payload = bytes.slice_ref(input.0);

@@ -70,7 +70,8 @@ impl QueueChanges {
     ) -> Result<Self, ComponentError> {
         let mut queues = BTreeMap::new();
         for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
-            let (path, route) = (&sink.config.weida, &WeidaRoute::new(&sink.spec, cx)?);
+            let path = &sink.config.weida;
+            let route = &WeidaRoute::new(&sink.spec, cx)?;
             // The two patterns interpret stored messages differently, so they never share a spool.
             let (kind, prefix) = match sink.config.pattern() == SinkPattern::Subscriptions {
                 true => (QueueKind::Subscriptions, "subscriptions"),
@@ -189,7 +190,8 @@ impl ActiveQueues {
                 } else if let Some(acceptor) = listener.acceptor(&config.path) {
                     let (sender, hosts) = watch::channel(next);
                     active.endpoints.insert(listener.name().to_owned(), sender);
-                    let (lease, stop) = (Arc::clone(&lease), context.stop_sinks.clone());
+                    let lease = Arc::clone(&lease);
+                    let stop = context.stop_sinks.clone();
                     tasks.push(Box::pin(async move {
                         lease.queue.serve_reloadable(acceptor, hosts, stop).await;
                         drop(lease);
@@ -222,7 +224,8 @@ impl ActiveQueues {
         metrics: &MetricsScope,
         tasks: &mut Vec<BoxFuture<'static, ()>>,
     ) -> Arc<QueueLease> {
-        let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let ended = CancellationToken::new();
         let store = Arc::new(GatewayStore {
             path: Arc::clone(&config.path),
             storage,

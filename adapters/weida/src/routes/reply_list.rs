@@ -92,7 +92,8 @@ pub(crate) async fn read(
     if length as usize > max_bytes.saturating_add(MAX_PREFIX_BYTES) {
         return Err(too_large());
     }
-    let (mut entry, mut bytes) = (list.take(length.into()), Vec::new());
+    let mut entry = list.take(length.into());
+    let mut bytes = Vec::new();
     entry.read_to_end(&mut bytes).await.map_err(interrupted)?;
     let mut envelope = Envelope::new(Topic::default(), bytes.into(), Instant::now());
     if entry.limit() > 0 || unwrap_payload(&mut envelope).is_none() {

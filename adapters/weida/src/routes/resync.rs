@@ -105,7 +105,8 @@ pub(crate) async fn forward_requests(requested: &Notify, sink: &Completer) {
 pub(crate) async fn receive_requests(pusher: &Pusher, link: &LinkState, sink: Completer) {
     sink.stateful_source().await;
     let mut states = link.subscribe();
-    let (mut known, mut backoff) = (0, Backoff::default());
+    let mut known = 0;
+    let mut backoff = Backoff::default();
     let mut limiter = RequestLimiter::new();
     loop {
         let is_connected = *states.borrow_and_update() == ConnectionState::Connected;
@@ -235,7 +236,8 @@ mod tests {
     async fn requests_after_a_burst_are_served_at_the_limited_rate() {
         let mut limiter = RequestLimiter::new();
         for _ in 0..2 {
-            let (start, mut served_at) = (Instant::now(), Vec::new());
+            let start = Instant::now();
+            let mut served_at = Vec::new();
             for _ in 0..6 {
                 served_at.push(start.elapsed().as_secs());
                 limiter.pause().await;

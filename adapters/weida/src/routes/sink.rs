@@ -83,7 +83,8 @@ impl PublishSink {
         let mut encoder = MetadataEncoder::new(self.route.spec());
         let path = self.publishers.0.first().map_or("", |first| first.path());
         let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
-        let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut outcomes = Vec::new();
         // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if
         // no subscriber could take a message anyway.
         let absorbs_bursts = !self.route.spec().source.backpressure;
@@ -152,7 +153,8 @@ fn publish(
             .sum()
     };
     let overflows_before = prefix.is_some().then(overflow_count);
-    let (mut copies, mut dropped) = (0, 0);
+    let mut copies = 0;
+    let mut dropped = 0;
     for publisher in publishers {
         let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
             let reason = "the message is larger than a subscriber's buffer";

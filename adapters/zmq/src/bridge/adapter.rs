@@ -97,7 +97,8 @@ impl SocketRole for ListenerConfig {
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, options) = (&instance.common, &mut instance.options);
+        let common = &instance.common;
+        let options = &mut instance.options;
         let section = &instance.section;
         let mut caps = TableChecker { section, out }.check_listener(common, options);
         let limit = common.max_message_bytes();
@@ -113,7 +114,8 @@ impl SocketRole for ListenerConfig {
         spec: &ComponentSpec<ZmqAdapter<Self>>,
         socket: &mut SocketOptions,
     ) -> Result<Side, ComponentError> {
-        let (common, options) = (&spec.instance().common, &spec.instance().options);
+        let common = &spec.instance().common;
+        let options = &spec.instance().options;
         socket.max_peers = common.max_sessions.map_or(MAX_PEERS, |max| max.get());
         if let Some(timeout) = common.handshake_timeout {
             socket.handshake_ivl = timeout.get();
@@ -157,8 +159,10 @@ impl SocketRole for BrokerConfig {
         spec: &ComponentSpec<ZmqAdapter<Self>>,
         socket: &mut SocketOptions,
     ) -> Result<Side, ComponentError> {
-        let (common, options) = (&spec.instance().common, &spec.instance().options);
-        let (min, max) = (common.reconnect.min.get(), common.reconnect.max.get());
+        let common = &spec.instance().common;
+        let options = &spec.instance().options;
+        let min = common.reconnect.min.get();
+        let max = common.reconnect.max.get();
         (socket.reconnect_ivl, socket.reconnect_ivl_max) = (Some(min), max.max(min));
         let timeout = common.connect_timeout.map(|time| time.get());
         socket.connect_timeout = timeout.unwrap_or(Duration::from_secs(10));
@@ -250,7 +254,8 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        let (old, new) = (&current.limits, &next.limits);
+        let old = &current.limits;
+        let new = &next.limits;
         current.drain_timeout == next.drain_timeout
             && old.max_message_bytes == new.max_message_bytes
             && old.max_filters_per_session == new.max_filters_per_session

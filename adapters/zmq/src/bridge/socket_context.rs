@@ -171,7 +171,8 @@ impl SocketContext {
         mut handle: impl FnMut(&PeerSession, &[Bytes], Instant),
     ) -> usize {
         let now = Instant::now();
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let mut sender: Option<(u64, Arc<PeerSession>)> = None;
         for message in std::iter::once(first).chain(std::iter::from_fn(|| self.try_recv())) {
             if let Some(peer) = &message.peer {
@@ -255,7 +256,8 @@ impl SocketContext {
         if matches!(self.config.side, Side::Listener(_))
             && let Some((session, registration)) = self.peers.lock().get_mut(&peer.connection)
         {
-            let (session, socket) = (Arc::clone(session), Arc::clone(&self.socket.shared));
+            let session = Arc::clone(session);
+            let socket = Arc::clone(&self.socket.shared);
             let registry = self.component_context.lock().client_registry();
             *registration = Some(registry.register(Arc::new(PeerClient {
                 peer: session,
@@ -373,7 +375,8 @@ impl SocketContext {
         retry_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let connects = !self.config.connect.is_empty();
-        let (mut dropped_events, mut last_error) = (0, None);
+        let mut dropped_events = 0;
+        let mut last_error = None;
         let status = self.component_context.lock().status.connection();
         self.register_all_peers();
         self.report_state(&status, None);

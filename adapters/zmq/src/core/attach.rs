@@ -515,7 +515,8 @@ mod tests {
             core.detach(key, 0);
             assert_eq!(core.counters.lost_on_disconnect, 1, "{kind:?}");
             let (next, _) = core.attach(NewPeer::anonymous(pipe)).unwrap();
-            let (mut control, mut batch) = (Vec::new(), VecDeque::new());
+            let mut control = Vec::new();
+            let mut batch = VecDeque::new();
             let status = core.take_outbound(next, &mut control, &mut batch, usize::MAX);
             assert!(
                 matches!(status, OutboundStatus::Idle),
@@ -531,7 +532,8 @@ mod tests {
     }
 
     fn queued_count(core: &mut SocketCore, key: PeerKey) -> usize {
-        let (mut control, mut batch) = (Vec::new(), VecDeque::new());
+        let mut control = Vec::new();
+        let mut batch = VecDeque::new();
         core.take_outbound(key, &mut control, &mut batch, usize::MAX);
         batch.len()
     }

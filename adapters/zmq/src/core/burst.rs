@@ -25,8 +25,10 @@ impl SocketCore {
     /// Queues a message for each of these pipes that is below its message limit, and returns their
     /// number.
     pub(super) fn queue_with_overflow(&mut self, pipes: &[u64], frames: &Frames) -> usize {
-        let (limits, hwm) = (self.options.send_limits(), self.options.send_hwm);
-        let (mut queued, mut overflowed) = (0, false);
+        let limits = self.options.send_limits();
+        let hwm = self.options.send_hwm;
+        let mut queued = 0;
+        let mut overflowed = false;
         for id in pipes {
             let Some(pipe) = self.pipes.get_mut(id) else {
                 continue;
@@ -78,7 +80,8 @@ mod tests {
 
     /// Returns the first byte of each message that is queued for a peer.
     fn drain(core: &mut SocketCore, key: PeerKey) -> Vec<u8> {
-        let (mut numbers, mut batch) = (Vec::new(), VecDeque::new());
+        let mut numbers = Vec::new();
+        let mut batch = VecDeque::new();
         while let OutboundStatus::Ready = core.take_outbound(key, &mut Vec::new(), &mut batch, 8) {
             numbers.extend(batch.drain(..).map(|frames| frames.first()[0]));
         }

@@ -151,7 +151,8 @@ mod tests {
         core: &mut SocketCore,
         key: PeerKey,
     ) -> (OutboundStatus, Vec<Control>, VecDeque<Frames>) {
-        let (mut control, mut batch) = (Vec::new(), VecDeque::new());
+        let mut control = Vec::new();
+        let mut batch = VecDeque::new();
         let status = core.take_outbound(key, &mut control, &mut batch, usize::MAX);
         (status, control, batch)
     }

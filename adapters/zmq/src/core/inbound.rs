@@ -306,7 +306,8 @@ impl SocketCore {
                 let Some(request) = &self.pending_request else {
                     return Err(Error::State);
                 };
-                let (pipe, lost) = (request.pipe, request.lost);
+                let pipe = request.pipe;
+                let lost = request.lost;
                 let has_reply = self
                     .pipes
                     .get(&pipe)
@@ -383,7 +384,8 @@ impl SocketCore {
                 pipe.in_fair_queue = false;
                 continue;
             }
-            let (item, peer) = (pipe.pop_in(self.options.recv_limits()), pipe.info.clone());
+            let item = pipe.pop_in(self.options.recv_limits());
+            let peer = pipe.info.clone();
             pipe.in_fair_queue = !pipe.inbox.is_empty();
             if pipe.in_fair_queue {
                 self.ready.push_back(id);

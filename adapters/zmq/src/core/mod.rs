@@ -206,7 +206,8 @@ impl SocketCore {
         option.apply(&mut options);
         options.validate(self.kind)?;
         self.options = options;
-        let (send, recv) = (self.options.send_limits(), self.options.recv_limits());
+        let send = self.options.send_limits();
+        let recv = self.options.recv_limits();
         let mut became_writable = false;
         for pipe in self.pipes.values_mut() {
             became_writable |= pipe.set_limits(send, recv);

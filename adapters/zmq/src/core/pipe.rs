@@ -343,7 +343,8 @@ impl Pipe {
             0 => batch.len(),
             hwm => hwm.saturating_sub(self.unread_len()).max(1),
         };
-        let (mut count, mut total_bytes) = (0, 0);
+        let mut count = 0;
+        let mut total_bytes = 0;
         for frames in batch.iter().take(capacity) {
             count += 1;
             let bytes = frames.bytes();
@@ -438,7 +439,8 @@ impl Pipe {
     /// Applies new high-water marks to the queued messages. Returns whether the pipe became
     /// writable.
     pub(crate) fn set_limits(&mut self, send: QueueLimits, recv: QueueLimits) -> bool {
-        let (was_out_full, was_in_full) = (self.out_full, self.in_full);
+        let was_out_full = self.out_full;
+        let was_in_full = self.in_full;
         self.out_full = send.is_reached(self.out.len(), self.out_cost);
         self.in_full = recv.is_reached(self.unread_len(), self.in_bytes);
         if was_in_full && !self.in_full {

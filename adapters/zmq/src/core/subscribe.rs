@@ -72,10 +72,8 @@ impl SocketCore {
 
     pub(super) fn handle_subscribe(&mut self, id: u64, prefix: Bytes) -> Result<(), Violation> {
         let manual = self.is_manual();
-        let (max, max_bytes) = (
-            self.options.max_subscriptions,
-            self.options.max_prefix_bytes,
-        );
+        let max = self.options.max_subscriptions;
+        let max_bytes = self.options.max_prefix_bytes;
         let Some(pipe) = self
             .pipes
             .get_mut(&id)

@@ -84,8 +84,10 @@ impl Connection {
     /// Drives the connection until it closes. `on_handshake_done` is called when the handshake
     /// succeeds or fails.
     pub(crate) async fn run(self, on_handshake_done: impl FnOnce()) -> ConnectionOutcome {
-        let (shared, remote) = (&self.shared, self.stream.remote_address());
-        let (accepted, gated) = (self.pipe.is_none(), self.gated.as_deref());
+        let shared = &self.shared;
+        let remote = self.stream.remote_address();
+        let accepted = self.pipe.is_none();
+        let gated = self.gated.as_deref();
         let result = tokio::select! {
             biased;
             () = wait_for_stop(shared, self.pipe, self.phase.clone()) => {
@@ -200,7 +202,8 @@ impl Connection {
                 .lock()
                 .push_control(key, Control::Command(command))
         };
-        let (shared, phase) = (&self.shared, &self.phase);
+        let shared = &self.shared;
+        let phase = &self.phase;
         let mut reading = Box::pin(reader.run(established.decryptor, rest));
         let evicted = async {
             if let Some(reason) = gate::ended(gated).await {

@@ -87,7 +87,8 @@ pub(crate) async fn run(
     gated: Option<&dyn GatedConnection>,
     accepted: bool,
 ) -> Result<HandshakeSuccess, HandshakeFailure> {
-    let (limit, remote) = (shared.options.handshake_ivl, stream.remote_address());
+    let limit = shared.options.handshake_ivl;
+    let remote = stream.remote_address();
     let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
     let result = timeout(limit, drive(shared, stream, gated, &mut handshake)).await;
     let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);

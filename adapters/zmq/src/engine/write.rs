@@ -128,7 +128,8 @@ impl<'a> Writer<'a> {
             let slices = &mut [IoSlice::new(&self.buffer)];
             self.stream.write_all(slices).await
         } else {
-            let (mut slices, mut start) = (Vec::new(), 0);
+            let mut slices = Vec::new();
+            let mut start = 0;
             for (offset, body) in &self.large_bodies {
                 slices.extend([&self.buffer[start..*offset], &body[..]].map(IoSlice::new));
                 start = *offset;
@@ -171,12 +172,14 @@ mod tests {
             message(&[5]),
             message(&[ZERO_COPY_BYTES]),
         ]);
-        let (mut expected, mut received) = (BytesMut::new(), Vec::new());
+        let mut expected = BytesMut::new();
+        let mut received = Vec::new();
         for frames in &batch {
             encode_message(None, frames, &mut expected).unwrap();
         }
         let write = async move {
-            let (stream, in_flight) = (Stream::from(Transport::Unix(ours)), AtomicU64::new(0));
+            let stream = Stream::from(Transport::Unix(ours));
+            let in_flight = AtomicU64::new(0);
             let mut writer = Writer::new(&stream, None, 1024, &in_flight);
             writer.write(&mut Vec::new(), &mut batch).await.unwrap();
             assert!(batch.is_empty());

@@ -115,10 +115,8 @@ impl SocketOptions {
             let has_domain = !self.zap_domain.is_empty();
             require("zap_enforce_domain", has_domain, "needs zap_domain")?;
         }
-        let (sizes, reason) = (
-            MIN_BUFFER_BYTES..=MAX_BUFFER_BYTES,
-            "must be 1 KiB to 16 MiB",
-        );
+        let sizes = MIN_BUFFER_BYTES..=MAX_BUFFER_BYTES;
+        let reason = "must be 1 KiB to 16 MiB";
         require("read_bytes", sizes.contains(&self.read_bytes), reason)?;
         require("write_bytes", sizes.contains(&self.write_bytes), reason)?;
         require(

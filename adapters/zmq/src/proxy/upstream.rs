@@ -138,7 +138,8 @@ impl<'a> Upstream<'a> {
         if !is_trusted && !endpoints.any(|end| !end.bound && end.endpoint == error.endpoint) {
             return;
         }
-        let (mut core, now) = (self.xsub.core(), Instant::now());
+        let mut core = self.xsub.core();
+        let now = Instant::now();
         let has_forwarded = !self.recent.is_empty();
         let may_have_forgotten = self.recent.len() == MAX_REMEMBERED;
         let recent = self.recent.drain(..);

@@ -174,7 +174,8 @@ impl SocketHandle {
     }
 
     pub(crate) fn bind(&self, endpoint: &str) -> Result<BoundEndpoint, Error> {
-        let (result, shared) = (self.try_bind(endpoint), &self.shared);
+        let result = self.try_bind(endpoint);
+        let shared = &self.shared;
         match &result {
             Ok(bound) => shared.emit(EventKind::LISTENING, bound.as_str(), 0, ""),
             Err(error) => shared.emit(EventKind::BIND_FAILED, endpoint, error.errno(), error),
@@ -312,7 +313,8 @@ impl SocketHandle {
                 endpoint: text.to_owned(),
             })?;
         entry.listed = false;
-        let (phase, pipe) = (entry.phase.clone(), entry.pipe);
+        let phase = entry.phase.clone();
+        let pipe = entry.pipe;
         let released = Unbinding(entry.released.take());
         drop(entries);
         self.shared.update_refused();

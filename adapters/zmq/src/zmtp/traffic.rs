@@ -374,7 +374,8 @@ mod tests {
         let wire = b"\x00\x07abcdefg\x01\x02ab\x01\x06cdefgh\x01\x01i\x00\x09jklmnopqr\x00\x02ok";
         for read_size in 1..=wire.len() {
             let mut decoder = TrafficDecoder::new(limits, None).truncating();
-            let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut messages = Vec::new();
             for read in wire.chunks(read_size) {
                 buffer.extend_from_slice(read);
                 while let Some(Incoming::Message(frames)) = decoder.decode(&mut buffer).unwrap() {

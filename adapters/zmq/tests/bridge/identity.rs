@@ -120,7 +120,8 @@ fn duplicate_routing_id_is_logged_with_both_addresses() {
                 FrameLayout::Single,
             );
             let adapter = TestAdapter::start(config, &route_table).await;
-            let (first, second) = (dealer_with_id("one"), dealer_with_id("one"));
+            let first = dealer_with_id("one");
+            let second = dealer_with_id("one");
             first.connect(&adapter.endpoint).unwrap();
             with_timeout(first.wait_for_peers(1)).await.unwrap();
             second.connect(&adapter.endpoint).unwrap();

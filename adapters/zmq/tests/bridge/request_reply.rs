@@ -235,7 +235,8 @@ async fn out_of_order_replies_are_matched_to_requests() {
         let request = envelope("", text.as_bytes());
         requester.request(request, deadline)
     };
-    let (first, second) = (send_request("1"), send_request("2"));
+    let first = send_request("1");
+    let second = send_request("2");
     let one = with_timeout(router.recv()).await.unwrap().into_frames();
     let two = with_timeout(router.recv()).await.unwrap().into_frames();
     assert_eq!(

@@ -31,10 +31,8 @@ async fn each_route_receives_the_topics_of_its_prefixes() {
     let publisher = PubSocket::new(&context).unwrap();
     let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
     let route_table = MemoryRouteTable::new();
-    let (ticks, all) = (
-        route_table.add_ingress("ticks", PUBLISHED),
-        route_table.add_ingress("both", PUBLISHED),
-    );
+    let ticks = route_table.add_ingress("ticks", PUBLISHED);
+    let all = route_table.add_ingress("both", PUBLISHED);
     let mut config = broker(SocketPattern::Sub, endpoint.as_str());
     for (id, prefixes) in [("ticks", &["ticks."][..]), ("both", &["ticks.E", "news"])] {
         let mut route = source_route(id, Pattern::Publish, FrameLayout::TopicPayload);
@@ -112,10 +110,8 @@ async fn unconvertible_messages_are_counted_by_cause() {
 #[tokio::test]
 async fn binary_topics_and_multipart_messages_are_encoded() {
     let route_table = MemoryRouteTable::new();
-    let (hex, cbor) = (
-        route_table.add_ingress("hex", PUBLISHED),
-        route_table.add_ingress("cbor", PUBLISHED),
-    );
+    let hex = route_table.add_ingress("hex", PUBLISHED);
+    let cbor = route_table.add_ingress("cbor", PUBLISHED);
     let mut config = listener(SocketPattern::Sub);
     for (id, frames) in [
         ("hex", FrameLayout::TopicPayload),
@@ -198,10 +194,8 @@ async fn denied_topic_is_dropped_in_every_frame_layout() {
 #[tokio::test]
 async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
     let route_table = MemoryRouteTable::new();
-    let (stalled, healthy) = (
-        route_table.add_ingress("stalled", PUBLISHED),
-        route_table.add_ingress("healthy", PUBLISHED),
-    );
+    let stalled = route_table.add_ingress("stalled", PUBLISHED);
+    let healthy = route_table.add_ingress("healthy", PUBLISHED);
     stalled.stall();
     let mut config = listener(SocketPattern::Sub);
     for id in ["stalled", "healthy"] {

@@ -10,7 +10,8 @@ use weida_zmq::{
 
 #[test]
 fn strings_and_byte_strings_are_one_frame() {
-    let (text, bytes) = (String::from("ab"), vec![b'a', b'b']);
+    let text = String::from("ab");
+    let bytes = vec![b'a', b'b'];
     let messages: [Message; 8] = [
         text.as_str().into(),
         (&text).into(),

@@ -222,10 +222,8 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
     ] {
         let context = Context::new();
         let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new()).unwrap();
-        let (front, back) = (
-            XSubSocket::new(&context).unwrap(),
-            XPubSocket::new(&context).unwrap(),
-        );
+        let front = XSubSocket::new(&context).unwrap();
+        let back = XPubSocket::new(&context).unwrap();
         match is_bound {
             true => publisher.connect(front.bind(transport).unwrap()).unwrap(),
             false => front.connect(publisher.bind(transport).unwrap()).unwrap(),
@@ -237,7 +235,8 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
             sub.connect(&subscribers).unwrap();
             sub
         };
-        let (refusals, revoked) = (std::cell::Cell::new(0), std::cell::Cell::new(false));
+        let refusals = std::cell::Cell::new(0);
+        let revoked = std::cell::Cell::new(false);
         let publish = async {
             loop {
                 match tokio::time::timeout(Duration::from_millis(10), publisher.recv()).await {

@@ -14,7 +14,8 @@ use crate::support::with_timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_and_stream_keep_the_order_under_backpressure() {
-    let (context, options) = (Context::new(), SocketOptions::new().send_hwm(2).recv_hwm(2));
+    let context = Context::new();
+    let options = SocketOptions::new().send_hwm(2).recv_hwm(2);
     let pull = PullSocket::with_options(&context, options.clone()).unwrap();
     let push = PushSocket::with_options(&context, options).unwrap();
     push.connect(pull.bind("inproc://numbers").unwrap())

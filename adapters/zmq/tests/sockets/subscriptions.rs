@@ -71,7 +71,8 @@ async fn count_events(options: SocketOptions) -> (usize, usize) {
     with_timeout(xpub.wait_for_subscribers(b"Z", 2))
         .await
         .unwrap();
-    let (mut subscribes, mut unsubscribes) = (0, 0);
+    let mut subscribes = 0;
+    let mut unsubscribes = 0;
     while let Ok(event) = xpub.try_recv() {
         match event {
             XPubEvent::Subscribe { prefix, .. } if prefix == "A" => subscribes += 1,
@@ -111,7 +112,8 @@ async fn xsub_verbose_unsubscribe_forwards_every_cancel() {
             xsub.unsubscribe("A").unwrap();
         }
         xsub.send("end").await.unwrap();
-        let (mut subscribed, mut cancelled) = (0, 0);
+        let mut subscribed = 0;
+        let mut cancelled = 0;
         loop {
             match raw.read_frame().await {
                 (4, body) if body == b"\x09SUBSCRIBEA" => subscribed += 1,

@@ -190,7 +190,8 @@ impl Target for PushTarget {
 pub(super) async fn push(length: RunLength, body_bytes: usize) -> RunResult {
     let pair = ConnectionPair::new().await;
     let received = Arc::new(AtomicU64::new(0));
-    let (server, counted) = (pair.server.clone(), received.clone());
+    let server = pair.server.clone();
+    let counted = received.clone();
     let mut receiving = JoinSet::new();
     receiving.spawn(async move {
         while let Ok(mut recv) = server.accept_uni().await {

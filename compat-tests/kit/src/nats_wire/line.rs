@@ -123,7 +123,8 @@ impl BodyLengths {
     }
 
     pub(super) fn with_headers(headers: &str, total: &str) -> Result<Self, Violation> {
-        let (header_bytes, total_bytes) = (number(headers)?, number(total)?);
+        let header_bytes = number(headers)?;
+        let total_bytes = number(total)?;
         match header_bytes <= total_bytes {
             true => Ok(Self {
                 header_bytes: Some(header_bytes),

@@ -30,7 +30,8 @@ async fn drop_reaps_the_process_and_removes_its_directory() {
         .spawn()
         .await
         .unwrap();
-    let (pid, dir) = (process.pid(), process.dir().to_owned());
+    let pid = process.pid();
+    let dir = process.dir().to_owned();
     assert!(Path::new(&format!("/proc/{pid}")).exists() && dir.is_dir());
     drop(process);
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
@@ -45,7 +46,8 @@ async fn process_that_ignores_sigterm_is_killed() {
         .spawn()
         .await
         .unwrap();
-    let (pid, transcript) = (process.pid(), process.transcript().clone());
+    let pid = process.pid();
+    let transcript = process.transcript().clone();
     let started = Instant::now();
     drop(process);
     assert!(!Path::new(&format!("/proc/{pid}")).exists());

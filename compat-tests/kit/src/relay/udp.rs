@@ -269,7 +269,8 @@ async fn relay_client(
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
         let down_frozen = faults.borrow_and_update().frozen[Direction::Down.index()];
-        let (up_due, down_due) = (up.due(), down.due());
+        let up_due = up.due();
+        let down_due = down.due();
         tokio::select! {
             biased;
             Ok(()) = generation.changed() => {

@@ -87,7 +87,9 @@ impl Churn {
 impl fmt::Display for Churn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |attempts: &Attempts| {
-            let (kind, succeeded, failed) = (attempts.kind, attempts.succeeded, attempts.failed);
+            let kind = attempts.kind;
+            let succeeded = attempts.succeeded;
+            let failed = attempts.failed;
             format!("{kind:?} {succeeded} ({failed} more failed)")
         };
         f.write_str(&self.attempts.each_ref().map(describe).join(", "))

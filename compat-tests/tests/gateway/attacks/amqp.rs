@@ -69,7 +69,8 @@ pub(super) async fn log_in(
     let outcome = read_until(wire, &[0x44]).await?;
     outcome.ends_with(&[0x50, 0]).then_some(())?;
 
-    let (name, address) = (short(0xA1, id.as_bytes()), short(0xA1, b"data"));
+    let name = short(0xA1, id.as_bytes());
+    let address = short(0xA1, b"data");
     let (role, source, target) = match direction {
         Direction::Publish => (FALSE, described(0x28, &[]), described(0x29, &[&address])),
         Direction::Subscribe => (TRUE, described(0x28, &[&address]), described(0x29, &[])),
@@ -100,10 +101,8 @@ pub(super) async fn log_in(
 
 /// Encodes the settled transfer with this delivery ID.
 pub(super) fn transfer(id: u32, payload: &[u8]) -> Vec<u8> {
-    let (tag, id) = (
-        short(0xA0, &id.to_be_bytes()),
-        [&[0x70][..], &id.to_be_bytes()].concat(),
-    );
+    let tag = short(0xA0, &id.to_be_bytes());
+    let id = [&[0x70][..], &id.to_be_bytes()].concat();
     let transfer = described(0x14, &[ZERO, &id, &tag, ZERO, TRUE]);
     frame(
         0,

@@ -42,10 +42,12 @@ impl Client {
     /// Logs in, and subscribes if that is the fixture's direction. Returns `None` if the login is
     /// refused.
     pub(super) async fn connect(fixture: &Fixture, credential: &Credential) -> Option<Self> {
-        let (login, direction) = (fixture.login, fixture.direction);
+        let login = fixture.login;
+        let direction = fixture.direction;
         let tls = (login == Login::Certificate).then_some((&fixture.authority, credential));
         let wire = Wire::connect(fixture.address, tls);
-        let (user, password) = (credential.user, credential.password(login));
+        let user = credential.user;
+        let password = credential.password(login);
         match fixture.listener {
             Listener::Mqtt => {
                 let login = (login != Login::Certificate).then_some((user, password));
@@ -252,7 +254,8 @@ async fn stalled_handshakes(gateway: SocketAddr, count: usize) -> Box<dyn Any> {
     const MAX_RELAYED_BYTES: usize = 200;
     let endpoint = quinn::Endpoint::client((gateway.ip(), 0).into()).unwrap();
     let relay = UdpSocket::bind((gateway.ip(), 0)).await.unwrap();
-    let (attacker, target) = (endpoint.local_addr().unwrap(), relay.local_addr().unwrap());
+    let attacker = endpoint.local_addr().unwrap();
+    let target = relay.local_addr().unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let mut buffer = vec![0; 64 << 10];

@@ -104,10 +104,8 @@ impl Fixture {
     }
 
     fn write(&self, name: &str, text: &str) {
-        let (temporary, path) = (
-            self.folder.path().join("new"),
-            self.folder.path().join(name),
-        );
+        let temporary = self.folder.path().join("new");
+        let path = self.folder.path().join(name);
         let mut options = std::fs::OpenOptions::new();
         let file = options
             .write(true)
@@ -129,7 +127,8 @@ impl Fixture {
 
     /// Writes the configuration and the files that it names.
     fn configure(&self) {
-        let (listener, login) = (self.listener, self.login);
+        let listener = self.listener;
+        let login = self.login;
         let users = [&self.ann, &self.bob, &self.eve];
         let lines = |line: &dyn Fn(&User) -> String| -> String {
             users
@@ -233,7 +232,8 @@ impl Fixture {
 
     /// Connects ann and bob.
     pub(super) async fn connect_both(&mut self) -> [Client; 2] {
-        let (ann, bob) = (self.ann.credential(), self.bob.credential());
+        let ann = self.ann.credential();
+        let bob = self.bob.credential();
         [self.connect(&ann).await, self.connect(&bob).await]
     }
 
@@ -264,7 +264,8 @@ impl Fixture {
 
     /// Asserts that messages pass on the client's existing connection.
     pub(super) async fn assert_served(&mut self, client: &mut Client) {
-        let (payload, deadline) = (unique(), Instant::now() + TIMEOUT);
+        let payload = unique();
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let is_sent = self.send(client, &payload).await.is_some();
             assert!(

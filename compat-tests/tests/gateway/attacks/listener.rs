@@ -83,7 +83,8 @@ impl Listener {
                 Direction::Subscribe => "\npattern = 'pub'",
             };
         }
-        let (protocol, scheme) = (self.name(), if self == Self::Zmq { "tcp://" } else { "" });
+        let protocol = self.name();
+        let scheme = if self == Self::Zmq { "tcp://" } else { "" };
         let head = match self {
             Self::Admin => "[admin]".to_owned(),
             _ => format!("[[listener]]\nname = 'tested'\nprotocol = '{protocol}'"),

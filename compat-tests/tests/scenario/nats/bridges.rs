@@ -98,7 +98,8 @@ fn route(name: &str, from: &str, to: &str) -> String {
 }
 
 fn configuration(tables: &[String]) -> String {
-    let (tables, admin) = (tables.concat(), free_port());
+    let tables = tables.concat();
+    let admin = free_port();
     format!("[gateway]\ndata_dir = 'data'\n{tables}[admin]\nbind = \"127.0.0.1:{admin}\"\n")
 }
 
@@ -110,7 +111,8 @@ async fn assert_no_losses(gateway: &Gateway) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_config_delivers_one_copy_to_each_broker_and_counts_no_losses() {
-    let (one, other) = (Mosquitto::start().await, Mosquitto::start().await);
+    let one = Mosquitto::start().await;
+    let other = Mosquitto::start().await;
     let server = NatsServer::start(NatsVersion::Current).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.toml");
@@ -157,7 +159,8 @@ async fn generated_config_delivers_one_copy_to_each_broker_and_counts_no_losses(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_chain_through_a_stream() {
-    let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
+    let site = Mosquitto::start().await;
+    let cloud = Mosquitto::start().await;
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
     nats.create_stream("BUFFER", &["plant.>"]).await;
@@ -180,7 +183,8 @@ async fn routes_chain_through_a_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_chain_through_a_subject() {
-    let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
+    let site = Mosquitto::start().await;
+    let cloud = Mosquitto::start().await;
     let server = NatsServer::start(NatsVersion::Current).await;
     let gateway = Gateway::run(&configuration(&[
         broker("site", &site.url()),
@@ -200,7 +204,8 @@ async fn routes_chain_through_a_subject() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_chain_through_an_mqtt_broker() {
-    let (edge, site) = (Mosquitto::start().await, Mosquitto::start().await);
+    let edge = Mosquitto::start().await;
+    let site = Mosquitto::start().await;
     let cloud = Mosquitto::start().await;
     let gateway = Gateway::run(&configuration(&[
         broker("edge", &edge.url()),
@@ -241,10 +246,8 @@ async fn reply_with_copied_headers_passes_a_two_way_bridge() {
         ),
     ]))
     .await;
-    let (caller, worker) = (
-        NatsClient::connect(&near).await.0,
-        NatsClient::connect(&far).await.0,
-    );
+    let caller = NatsClient::connect(&near).await.0;
+    let worker = NatsClient::connect(&far).await.0;
     let mut results = caller.subscribe("app.result").await.unwrap();
     let mut jobs = worker.subscribe("app.job").await.unwrap();
     tokio::select! {
@@ -267,7 +270,8 @@ async fn reply_with_copied_headers_passes_a_two_way_bridge() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
-    let (local, remote) = (Mosquitto::start().await, Mosquitto::start().await);
+    let local = Mosquitto::start().await;
+    let remote = Mosquitto::start().await;
     let folder = tempfile::tempdir().unwrap();
     let text = configuration(&[
         broker("a", &local.url()),
@@ -308,7 +312,8 @@ async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_hub_topics_are_unchanged_behind_their_prefix() {
-    let (edge, hub) = (Mosquitto::start().await, Mosquitto::start().await);
+    let edge = Mosquitto::start().await;
+    let hub = Mosquitto::start().await;
     let _gateway = Gateway::run(&configuration(&[
         broker("a", &edge.url()),
         broker("b", &hub.url()) + "mqtt = { version = '3.1.1' }\n",
@@ -325,7 +330,8 @@ async fn cloud_hub_topics_are_unchanged_behind_their_prefix() {
     ]))
     .await;
     for rest in ["", "?$rid=1", "$.ct=application%2Fjson&%24.to=%2Fd1"] {
-        let (get, res) = (format!("get/{rest}"), format!("res/{rest}"));
+        let get = format!("get/{rest}");
+        let res = format!("res/{rest}");
         edge.wait_until_bridged(&format!("az/{get}"), &hub, &format!("$hub/{get}"))
             .await;
         hub.wait_until_bridged(&format!("$hub/{res}"), &edge, &format!("az/{res}"))

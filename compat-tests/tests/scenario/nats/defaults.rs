@@ -42,7 +42,8 @@ impl Fixture {
     }
 
     fn config(&self, routes: &[Route<'_>]) -> String {
-        let (url, admin) = (self.server.url(), free_port());
+        let url = self.server.url();
+        let admin = free_port();
         let mut config = format!(
             "broker = [{{ name = 'n', protocol = 'nats', url = '{url}' }}]
              [[listener]]
@@ -376,7 +377,8 @@ async fn oversized_message_does_not_affect_others_and_long_topics_pass() {
     }
     for (name, _, prefix) in sources {
         for (key, payload) in [("a", "0"), ("large", &"x".repeat(3000)), (&long, "1")] {
-            let (subject, payload) = (format!("{prefix}.{key}"), payload.to_owned().into());
+            let subject = format!("{prefix}.{key}");
+            let payload = payload.to_owned().into();
             let published =
                 fixture
                     .client
@@ -406,10 +408,8 @@ async fn only_the_oversized_zeromq_message_is_dead_lettered() {
     let fixture = Fixture::new().await;
     let to = "broker = 'n', subject = 'in.x', expect_stream = 'IN'";
     let gateway = fixture.start(&[("r", "socket = 'pull'", to)]).await;
-    let (socket, address) = (
-        PushSocket::new(&Context::new()).unwrap(),
-        gateway.address("pull").await,
-    );
+    let socket = PushSocket::new(&Context::new()).unwrap();
+    let address = gateway.address("pull").await;
     socket.connect(format!("tcp://{address}")).unwrap();
     for payload in ["0".to_owned(), "x".repeat(2 << 20), "1".to_owned()] {
         socket.send(payload).await.unwrap();

@@ -61,7 +61,8 @@ fn content(message: &Message) -> (Bytes, BTreeMap<String, Vec<String>>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_and_several_replies_reach_the_requester() {
     let sites = Sites::start().await;
-    let (near, far) = (&sites.near.0, &sites.far.0);
+    let near = &sites.near.0;
+    let far = &sites.far.0;
     let routes = [requests("subject = 'orders.>'", "reply = 'many'")];
     for gateways in [1, 2] {
         let _gateways = match gateways {
@@ -162,16 +163,19 @@ fn arbitrary_messages_cross_two_gateways_unchanged() {
         ];
         (sites, gateways, Mutex::new(subscribers))
     });
-    let (near, far) = (&sites.near.0, &sites.far.0);
+    let near = &sites.near.0;
+    let far = &sites.far.0;
     let compare = async |subject: String, headers: HeaderMap, payload: Bytes| {
         let [direct, replies, told, asked] = &mut *subscribers.lock().await;
-        let (tell, ask) = (format!("tell.{subject}"), format!("ask.{subject}"));
+        let tell = format!("tell.{subject}");
+        let ask = format!("ask.{subject}");
         near.publish_with_headers(tell.clone(), headers.clone(), payload.clone())
             .await?;
         near.publish_with_reply_and_headers(ask.clone(), "inbox", headers.clone(), payload.clone())
             .await?;
-        let (expected, message, request) =
-            (next(direct).await, next(told).await, next(asked).await);
+        let expected = next(direct).await;
+        let message = next(told).await;
+        let request = next(asked).await;
         far.publish_with_headers(request.reply.clone().unwrap(), headers, payload)
             .await?;
         let reply = next(replies).await;

@@ -165,7 +165,8 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
         let missing = Vec::from_iter((0..messages).filter(|number| !seen.contains_key(number)));
         let stream = nats.api_request("STREAM.INFO.IN", json!({})).await;
         let consumer = nats.api_request("CONSUMER.INFO.IN.weida", json!({})).await;
-        let (stream, log) = (&stream["state"], running.process.stderr().join("\n"));
+        let stream = &stream["state"];
+        let log = running.process.stderr().join("\n");
         panic!("missing: {missing:?}\n{stream}\n{consumer}\n{log}");
     }
     nats.wait_for_count("OUT", u64::from(messages)).await;

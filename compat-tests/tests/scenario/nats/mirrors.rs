@@ -70,7 +70,8 @@ async fn start_with_buckets() -> Sites {
 #[tokio::test(flavor = "multi_thread")]
 async fn mirror_converges_across_two_gateways() {
     let sites = start_with_buckets().await;
-    let (near, far) = (&sites.near, &sites.far);
+    let near = &sites.near;
+    let far = &sites.far;
     for key in ["kept", "deleted", "purged"] {
         near.write(key, "on", None).await;
     }
@@ -97,7 +98,8 @@ async fn mirror_converges_across_two_gateways() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_vanish_while_the_gateway_is_down_are_deleted() {
     let sites = start_with_buckets().await;
-    let (near, far) = (&sites.near, &sites.far);
+    let near = &sites.near;
+    let far = &sites.far;
     far.write("own", "on", None).await;
     near.write("vanishes", "on", None).await;
     near.write("deleted", "on", None).await;
@@ -118,7 +120,8 @@ async fn keys_that_vanish_while_the_gateway_is_down_are_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_way_mirror_restores_a_recreated_bucket() {
     let sites = start_with_buckets().await;
-    let (near, far) = (&sites.near, &sites.far);
+    let near = &sites.near;
+    let far = &sites.far;
     let _gateways = sites.one_gateway(&MIRROR, BACK).await;
     near.write("near", "1", None).await;
     far.write("far", "2", None).await;
@@ -139,7 +142,8 @@ async fn two_way_mirror_restores_a_recreated_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn catching_up_keeps_the_destinations_own_keys_and_repeats_no_write() {
     let sites = start_with_buckets().await;
-    let (near, far) = (&sites.near, &sites.far);
+    let near = &sites.near;
+    let far = &sites.far;
     near.write("reused", "", Some(("KV-Operation", "DEL")))
         .await;
     far.write("reused", "own", None).await;
@@ -166,7 +170,8 @@ async fn catching_up_keeps_the_destinations_own_keys_and_repeats_no_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_way_mirror_keeps_the_later_change_after_a_restart() {
     let sites = start_with_buckets().await;
-    let (near, far) = (&sites.near, &sites.far);
+    let near = &sites.near;
+    let far = &sites.far;
     for key in ["changed", "deleted"] {
         near.write(key, "1", None).await;
     }

@@ -21,7 +21,8 @@ impl NatsFixture {
     }
 
     async fn gateway(&self, extra: &str) -> Gateway {
-        let (url, admin) = (self.0.url(), free_port());
+        let url = self.0.url();
+        let admin = free_port();
         Gateway::run(&format!(
             r#"
 [gateway]
@@ -95,7 +96,9 @@ async fn frozen_server_is_detected() {
     let mut streams = NatsFixture::start().await;
     streams.create("in").await;
     let peer = Peer::start().await;
-    let (from, key, address) = (NatsFixture::source("in"), &peer.fingerprint, peer.address);
+    let from = NatsFixture::source("in");
+    let key = &peer.fingerprint;
+    let address = peer.address;
     let route = format!(
         r#"nats = {{ ping_interval = "500ms" }}
 [[route]]
@@ -153,10 +156,8 @@ from = {{ broker = "b", stream = "ODD", consumer = "weida", subject = ["odd.>"],
 to = {{ weida = "weida://{key}@{}/back", pattern = "push", topic = "{{rest}}" }}"#,
         binding.local_addr()
     );
-    let (outbound, inbound) = (
-        streams.gateway(outbound).await,
-        streams.gateway(&inbound).await,
-    );
+    let outbound = streams.gateway(outbound).await;
+    let inbound = streams.gateway(&inbound).await;
     let pusher = pusher(&runtime, &format!("{}/there", outbound.weida))
         .await
         .unwrap();

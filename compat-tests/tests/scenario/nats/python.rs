@@ -104,7 +104,8 @@ bind = "127.0.0.1:{admin}"
 #[tokio::test(flavor = "multi_thread")]
 async fn nats_py_messages_round_trip() {
     let server = NatsServer::start(NatsVersion::Current).await;
-    let (client, url) = (script("nats_peer.py"), server.url());
+    let client = script("nats_peer.py");
+    let url = server.url();
     let (code, _, stderr) = run_command(python(), &[&client, "prepare", &url], b"").await;
     assert_eq!(code, Some(0), "{stderr}");
     let folder = tempfile::tempdir().unwrap();

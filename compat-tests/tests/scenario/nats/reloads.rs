@@ -11,7 +11,8 @@ use crate::harness::{GENERATION, Gateway, reload};
 #[tokio::test(flavor = "multi_thread")]
 async fn reloads_under_load_lose_and_duplicate_nothing() {
     const MESSAGES: u64 = 1200;
-    let (server, admin) = (NatsServer::start(NatsVersion::Current).await, free_port());
+    let server = NatsServer::start(NatsVersion::Current).await;
+    let admin = free_port();
     let nats = NatsClient::connect(&server).await;
     nats.create_stream("JOBS", &["jobs.>"]).await;
     let configuration = |min: u32, in_flight: u32, extra: &str| {

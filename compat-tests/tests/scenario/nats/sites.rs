@@ -72,7 +72,8 @@ impl Sites {
         more: &str,
         ends: impl Iterator<Item = (String, String)>,
     ) -> Gateway {
-        let ([near, far], admin) = (self.servers.each_ref().map(NatsServer::url), free_port());
+        let [near, far] = self.servers.each_ref().map(NatsServer::url);
+        let admin = free_port();
         let mut config = format!(
             "broker = [{{ name = 'near', url = '{near}' }}, {{ name = 'far', url = '{far}' }}]\n\
              [gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\

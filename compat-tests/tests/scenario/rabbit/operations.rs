@@ -170,8 +170,10 @@ pub(super) async fn default_queues_follow_routes_that_swap_names(
         Gateway::run_in(folder.path().to_owned(), &text).await
     };
     let publish = async |key: &str| {
-        let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
-        let (channel, exchange) = (&client.channel, "amq.topic".into());
+        let options = BasicPublishOptions::default();
+        let properties = BasicProperties::default();
+        let channel = &client.channel;
+        let exchange = "amq.topic".into();
         let sent = channel.basic_publish(exchange, key.into(), options, key.as_bytes(), properties);
         assert!(sent.await.unwrap().await.unwrap().is_ack());
     };

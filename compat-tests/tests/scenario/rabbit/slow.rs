@@ -31,7 +31,8 @@ pub(super) async fn slow_destination_uses_no_extra_memory(harness: &Harness, cli
     let key = identity.fingerprint().unwrap();
     let any = "127.0.0.1:0".parse().unwrap();
     let binding = listener.bind_quic(any, identity).await.unwrap();
-    let (address, fast) = (binding.local_addr(), Peer::start().await);
+    let address = binding.local_addr();
+    let fast = Peer::start().await;
     let routes = format!(
         r#"
 [[route]]
@@ -50,7 +51,8 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
     let received = r#"weida_gateway_route_received_total{route="slow"}"#;
     gateway.wait_for_metric(received, 1.0).await;
     let resident = || gateway.process.resident_bytes().unwrap();
-    let (before, mut grown) = (resident(), 0);
+    let before = resident();
+    let mut grown = 0;
     let mut ticks = interval(Duration::from_secs(1));
     for received_count in 1..=seconds {
         ticks.tick().await;

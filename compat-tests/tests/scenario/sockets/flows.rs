@@ -81,7 +81,8 @@ async fn for_each_mode(
 }
 
 async fn set_up(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool) -> Setup {
-    let (folder, keys) = (folder(), CurveKeys::new());
+    let folder = folder();
+    let keys = CurveKeys::new();
     for secret in ["server_secret", "client_secret"] {
         keys.write(&folder, secret);
     }

@@ -117,7 +117,9 @@ delivery = "at-most-once"
 /// message.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_and_acl_rules_are_checked_in_the_handshake() {
-    let (folder, keys, unknown_keys) = (folder(), CurveKeys::new(), CurveKeys::new());
+    let folder = folder();
+    let keys = CurveKeys::new();
+    let unknown_keys = CurveKeys::new();
     keys.write(&folder, "server_secret");
     let listed = format!("# who may connect\n{}\n", keys.text("client"));
     std::fs::write(folder.join("allowed"), listed).unwrap();

@@ -31,7 +31,8 @@ struct Harness {
 
 impl Harness {
     async fn start(pattern: &'static str) -> Self {
-        let (folder, zmq_port) = (folder(), free_port());
+        let folder = folder();
+        let zmq_port = free_port();
         let serve_url = format!("weida://127.0.0.1:{}/there", free_port());
         let (peer, url) = match role(pattern) {
             Some(role) => {

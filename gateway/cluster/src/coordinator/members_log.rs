@@ -98,7 +98,9 @@ impl Shared {
         &self,
         cursor: &mut Cursor,
     ) -> Result<Option<GatewayPhase>, ClusterError> {
-        let (log, sequence, sent_at) = (&self.coordinator.members_log, cursor.next, Instant::now());
+        let log = &self.coordinator.members_log;
+        let sequence = cursor.next;
+        let sent_at = Instant::now();
         let Some(own) = self.roster.lock().take_due(sequence, sent_at) else {
             return Ok(None);
         };

@@ -223,7 +223,8 @@ async fn simulate(seed: u64) {
     sleep(50 * SECOND).await;
     cluster.settle().await;
 
-    let (first, at) = (cluster.active().unwrap(), Instant::now());
+    let first = cluster.active().unwrap();
+    let at = Instant::now();
     cluster.drain(first).await;
     cluster.expect_active_by(at + 2 * SECOND).await;
     sleep(Duration::from_millis(rng.random_range(0..3000))).await;
@@ -306,7 +307,8 @@ async fn gateway_that_is_paused_or_cut_off_stays_active_for_the_lease() {
 async fn partition_between_the_gateways_causes_no_takeover() {
     for link in [Link::Down, Link::Closed] {
         let cluster = Cluster::settled(2).await;
-        let (takeovers, until) = (cluster.work().0, Instant::now() + 5 * LEASE);
+        let takeovers = cluster.work().0;
+        let until = Instant::now() + 5 * LEASE;
         cluster.world.lock().block(0, true, link, until);
         sleep(5 * LEASE).await;
         cluster.settle().await;
@@ -327,7 +329,8 @@ async fn standby_takes_over_within_25_s_when_two_machines_fail() {
     cluster.kill(1).await;
     cluster.expect_active_by(Instant::now() + 25 * SECOND).await;
     let gateways = cluster.gateways[&2].status.borrow().gateways.clone();
-    let (silent, active) = (GatewayPhase::Silent, GatewayPhase::Running);
+    let silent = GatewayPhase::Silent;
+    let active = GatewayPhase::Running;
     assert!((gateways.iter().map(|gateway| gateway.state)).eq([silent, silent, active]));
 
     cluster.kill(2).await;

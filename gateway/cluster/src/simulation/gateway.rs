@@ -35,7 +35,8 @@ impl Drop for Serving {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        let (world, index) = (&mut *self.site.world.lock(), self.site.gateway);
+        let world = &mut *self.site.world.lock();
+        let index = self.site.gateway;
         world.running.remove(&index);
         world.disks[index] = self.status.borrow().checkpoints;
     }
@@ -48,8 +49,10 @@ impl Gateway {
             checkpoints: site.world.lock().disks[site.gateway],
             ..ClusterStatus::default()
         });
-        let (mut task, leave) = (JoinSet::new(), CancellationToken::new());
-        let (own_site, own_leave) = (site.clone(), leave.clone());
+        let mut task = JoinSet::new();
+        let leave = CancellationToken::new();
+        let own_site = site.clone();
+        let own_leave = leave.clone();
         task.spawn(pausable(site, async move {
             loop {
                 let coordinator = Coordinator {
@@ -98,7 +101,8 @@ fn pausable<T>(
     site: &Site,
     future: impl Future<Output = T> + Send + 'static,
 ) -> BoxFuture<'static, T> {
-    let (site, mut future) = (site.clone(), Box::pin(future));
+    let site = site.clone();
+    let mut future = Box::pin(future);
     let mut pause = Box::pin(sleep(Duration::ZERO));
     Box::pin(poll_fn(move |cx| {
         let until = site.world.lock().paused_until[site.gateway];

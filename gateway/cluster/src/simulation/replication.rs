@@ -17,10 +17,8 @@ use crate::{Checkpoints, ClusterError, read_log, wait_for_silence};
 #[tokio::test(start_paused = true)]
 async fn standby_takes_over_at_once_after_a_release_and_within_the_lease_after_a_kill() {
     let world = World::new(0, 0.0);
-    let (first, release) = (
-        member(&world, 0).take_over().await,
-        CancellationToken::new(),
-    );
+    let first = member(&world, 0).take_over().await;
+    let release = CancellationToken::new();
     let at = Instant::now() + LEASE * 3;
     let (result, second, ()) = tokio::join!(
         first.unwrap().run(release.clone()),
@@ -86,7 +84,8 @@ async fn log_with_deleted_records_is_never_claimed() {
 async fn batch_that_does_not_fit_fails_alone_and_is_not_replicated() {
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
+    let store = owner.store();
+    let release = CancellationToken::new();
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         let huge = store.put(key(2), vec![0; 9 << 20].into());
         let (small, huge) = tokio::join!(store.put(key(1), value(1)), huge);
@@ -103,7 +102,8 @@ async fn log_is_purged_although_a_long_queue_keeps_growing_at_its_end() {
     const BATCH: u64 = 400;
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
+    let store = owner.store();
+    let release = CancellationToken::new();
     let is_purged = || !world.lock().logs[STORE].records.contains_key(&1);
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         for round in (0..1000).take_while(|_| !is_purged()) {
@@ -123,18 +123,18 @@ async fn log_is_purged_although_a_long_queue_keeps_growing_at_its_end() {
 async fn standby_waits_for_space_on_its_disk() {
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
+    let store = owner.store();
+    let release = CancellationToken::new();
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         store.put(key(1), value(1)).await.unwrap().await.unwrap();
         release.cancel();
     });
     result.unwrap();
 
-    let (mut standby, (requests, mut writes)) = (member(&world, 1), mpsc::channel(1));
-    let (disk, status) = (
-        Arc::new(Arc::clone(&standby.copy)),
-        Arc::clone(&standby.status),
-    );
+    let mut standby = member(&world, 1);
+    let (requests, mut writes) = mpsc::channel(1);
+    let disk = Arc::new(Arc::clone(&standby.copy));
+    let status = Arc::clone(&standby.status);
     standby.copy = Arc::new(ReplicatedStore {
         copy: Arc::downgrade(&disk),
         requests,
@@ -169,7 +169,8 @@ async fn message_of_another_publisher_is_skipped() {
     };
     publish("");
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
+    let store = owner.store();
+    let release = CancellationToken::new();
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         publish("a message that is longer than a header");
         store.put(key(1), value(1)).await.unwrap().await.unwrap();
@@ -209,7 +210,8 @@ async fn log_of_another_format_version_is_refused_untouched() {
 async fn standby_keeps_its_copy_when_the_log_is_lost() {
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, standby) = (owner.store(), member(&world, 1));
+    let store = owner.store();
+    let standby = member(&world, 1);
     let copy = Arc::clone(&standby.copy);
     let run = owner.run(CancellationToken::new());
     let (owner, standby, ()) = tokio::join!(run, standby.take_over(), async {
@@ -232,7 +234,8 @@ async fn catching_up_copies_the_store_without_claiming_the_log() {
     };
     read().await.unwrap();
     let owner = member(&world, 0).take_over().await.unwrap();
-    let (store, release) = (owner.store(), CancellationToken::new());
+    let store = owner.store();
+    let release = CancellationToken::new();
     let (result, ()) = tokio::join!(owner.run(release.clone()), async {
         store.put(key(1), value(1)).await.unwrap().await.unwrap();
         release.cancel();

@@ -131,10 +131,8 @@ fn convert(name: &str, text: &str, payload: &[u8]) -> Result<Vec<u8>, String> {
         output_type: (!text.contains("protobuf")).then(|| message_type(name)),
         ..Expressions::default()
     };
-    let (pipeline, mut envelope) = (
-        Pipeline::new(expressions, None, 1 << 20).unwrap(),
-        message(payload),
-    );
+    let pipeline = Pipeline::new(expressions, None, 1 << 20).unwrap();
+    let mut envelope = message(payload);
     match pipeline.evaluate(&envelope, None) {
         Ok(Verdict::Forward(changes)) => changes.apply(&mut envelope).unwrap(),
         Ok(verdict) => panic!("{verdict:?}"),

@@ -41,7 +41,8 @@ impl Verifier<Vec<u8>> for RingVerifier {
             DecodingKeyKind::SecretOrDer(_) => public(algorithm),
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 // Some issuers publish the modulus with a sign byte.
-                let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), &e[..]);
+                let n = n.strip_prefix(&[0]).unwrap_or(n);
+                let e = &e[..];
                 RsaPublicKeyComponents { n, e }.verify(algorithm, message, tag)
             }
         };

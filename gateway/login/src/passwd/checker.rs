@@ -67,8 +67,10 @@ impl PasswordChecker {
         if self.cache.get(key).is_some() {
             return Ok(true);
         }
-        let (hash, password) = (hash.to_owned(), Zeroizing::new(password.to_vec()));
-        let (pool, cache) = (Arc::clone(&self.pool), Arc::clone(&self.cache));
+        let hash = hash.to_owned();
+        let password = Zeroizing::new(password.to_vec());
+        let pool = Arc::clone(&self.pool);
+        let cache = Arc::clone(&self.cache);
         let check = spawn_blocking(move || {
             let _permit = permit;
             let matches = hash::matches(&hash, &password, &pool);

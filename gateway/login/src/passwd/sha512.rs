@@ -37,7 +37,8 @@ impl Sha512Hash {
             None => (None, text.strip_prefix("$6$")?),
         };
         let decode = |text: &str| {
-            let (text, mut buffer) = (text.trim_end_matches('='), [0; 128]);
+            let text = text.trim_end_matches('=');
+            let mut buffer = [0; 128];
             Some(Encoding::B64.decode(text, &mut buffer).ok()?.to_vec())
         };
         let (salt, output) = rest.split_once('$')?;
@@ -50,7 +51,8 @@ impl Sha512Hash {
 
     /// Checks a password, comparing in constant time.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
-        let (salt, output) = (&self.salt, &self.output);
+        let salt = &self.salt;
+        let output = &self.output;
         if let Some(count) = self.iterations {
             let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
             return pbkdf2::verify(algorithm, count, salt, password, output).is_ok();

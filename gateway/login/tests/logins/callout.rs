@@ -97,10 +97,8 @@ async fn only_an_explicit_approval_logs_in() {
 
 #[tokio::test]
 async fn hanging_server_delays_no_cached_or_local_user_and_the_cache_fails_closed() {
-    let (folder, server) = (
-        tempfile::tempdir().unwrap(),
-        Server::start(200, ALLOW).await,
-    );
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(200, ALLOW).await;
     let file = passwords::config(&folder, &format!("local:{}", passwords::BCRYPT));
     let gateway = Gateway::start(&[Password, Http], &[config(&server), file]);
     gateway.log_in("ann", "secret").await.unwrap();

@@ -25,9 +25,11 @@ struct Gateway {
 
 impl Gateway {
     fn start(methods: &[AuthMethod], configs: &[CredentialConfig]) -> Self {
-        let (security, credentials) = (Arc::<Security>::default(), Arc::<Credentials>::default());
+        let security = Arc::<Security>::default();
+        let credentials = Arc::<Credentials>::default();
         security.set_authenticator(credentials.clone());
-        let (mut tasks, shared) = (JoinSet::new(), (security.clone(), credentials.clone()));
+        let mut tasks = JoinSet::new();
+        let shared = (security.clone(), credentials.clone());
         tasks.spawn(async move { shared.1.run(&shared.0).await });
         tasks.spawn(security.clone().run());
         let gateway = Self {

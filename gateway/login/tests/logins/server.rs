@@ -27,7 +27,8 @@ impl Server {
     pub(crate) async fn start(status: u16, body: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/auth?v=1", listener.local_addr().unwrap());
-        let (state, mut task) = (Arc::<Mutex<State>>::default(), JoinSet::new());
+        let state = Arc::<Mutex<State>>::default();
+        let mut task = JoinSet::new();
         let shared = Arc::clone(&state);
         task.spawn(async move {
             let mut connections = JoinSet::new();

@@ -74,7 +74,8 @@ fn signed(changes: Value) -> String {
 /// Returns the key with this number as a JWK, and a token that it has signed.
 fn ed25519(number: u8) -> (Value, String) {
     let key = Ed25519KeyPair::from_seed_unchecked(&[number; 32]).unwrap();
-    let (kid, x) = (number.to_string(), BASE64.encode(key.public_key().as_ref()));
+    let kid = number.to_string();
+    let x = BASE64.encode(key.public_key().as_ref());
     let header = json!({ "alg": "EdDSA", "kid": kid });
     (
         json!({ "kty": "OKP", "crv": "Ed25519", "kid": kid, "x": x }),

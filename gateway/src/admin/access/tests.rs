@@ -18,7 +18,8 @@ async fn token_grants_its_role_on_the_unix_socket() {
         let result = access.authorize(&request, required);
         result.map(|caller| caller.role)
     };
-    let (gateway_uid, other_uid) = (access.uid, access.uid + 1);
+    let gateway_uid = access.uid;
+    let other_uid = access.uid + 1;
     assert_eq!(authorize(gateway_uid, "", Role::Admin), Ok(Role::Admin));
     assert_eq!(
         authorize(gateway_uid, "stale", Role::Admin),

@@ -93,7 +93,8 @@ pub(in crate::admin) async fn remove(
     Extension(caller): Extension<Caller>,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<BanInfo>, Problem> {
-    let (selector, bans) = (parse(&clients)?, loaded(&state)?);
+    let selector = parse(&clients)?;
+    let bans = loaded(&state)?;
     let name = selector.to_string();
     if bans.list().iter().any(|ban| ban.clients == name) {
         info!(code = "ADM006", ?clients, by = %caller, "operator removed a ban");

@@ -111,7 +111,8 @@ impl DeadLetterQuery {
     fn with_payload(&self, caller: &Caller) -> Result<bool, Problem> {
         let requested = self.payload.as_deref().is_some_and(|value| value != "0");
         if requested && caller.role == Role::View {
-            let (status, code) = (StatusCode::FORBIDDEN, "forbidden");
+            let status = StatusCode::FORBIDDEN;
+            let code = "forbidden";
             return Err(Problem::new(
                 status,
                 code,
@@ -130,7 +131,8 @@ pub(crate) struct Done {
 }
 
 pub(super) fn store_error(error: &StoreError) -> Problem {
-    let (status, code) = (StatusCode::SERVICE_UNAVAILABLE, "store");
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let code = "store";
     Problem::new(status, code, "store unavailable").with_detail(error.to_string())
 }
 
@@ -168,8 +170,10 @@ pub(in crate::admin) async fn list(
             .iter()
             .position(|route| route.name().as_str() == name)
     });
-    let (mut items, limit) = (Vec::new(), paging.limit());
-    let (mut has_more, mut bytes) = (false, 0);
+    let mut items = Vec::new();
+    let limit = paging.limit();
+    let mut has_more = false;
+    let mut bytes = 0;
     'routes: for (index, route) in routes.iter().enumerate().skip(start.unwrap_or(0)) {
         let Some(queue) = route.dead_letters() else {
             continue;

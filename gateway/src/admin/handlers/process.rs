@@ -384,7 +384,8 @@ pub(crate) struct IdentityView {
 pub(in crate::admin) async fn identity(
     State(state): State<Arc<GatewayState>>,
 ) -> Json<IdentityView> {
-    let (fingerprint, expiry) = (state.fingerprint(), state.identity_expiry());
+    let fingerprint = state.fingerprint();
+    let expiry = state.identity_expiry();
     // `identity rotate` writes the next key while the process runs.
     let next = tokio::task::spawn_blocking(move || state.next_key()).await;
     let (next_key, activation) = next.ok().flatten().unzip();

@@ -104,7 +104,8 @@ impl PublishRequest {
     }
 
     fn to_envelope(&self, config: &RouteConfig) -> Result<Envelope, Problem> {
-        let (syntax, topic) = (config.route.source_syntax, &self.topic);
+        let syntax = config.route.source_syntax;
+        let topic = &self.topic;
         if !config.subscribes_to(topic) {
             let source = &config.source;
             let filters = source.filters.iter().chain(&source.prefixes);

@@ -113,7 +113,8 @@ pub(crate) struct TopicDrops {
 impl RouteView {
     /// Describes the running routes, followed by the disabled ones.
     pub(crate) fn all(state: &GatewayState, now: Instant) -> Vec<Self> {
-        let (running, config) = (state.routes(), state.config());
+        let running = state.routes();
+        let config = state.config();
         let disabled = config.iter().flat_map(|config| &config.disabled_routes);
         let running = running.iter().map(|route| Self::new(state, route, now));
         running

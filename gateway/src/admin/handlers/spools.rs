@@ -57,7 +57,8 @@ pub(crate) struct ExportedMessage {
 
 impl ExportedMessage {
     fn new(id: String, row: &MessageRow<'_>, storage: &RouteStorage) -> Self {
-        let (text, clock) = (str::from_utf8(&row.payload).ok(), storage.clock());
+        let text = str::from_utf8(&row.payload).ok();
+        let clock = storage.clock();
         let headers = row.headers.iter();
         Self {
             id,
@@ -156,7 +157,8 @@ pub(in crate::admin) async fn export(
     }
     // Dead letters start on a page of their own.
     let limit = if items.is_empty() { paging.limit() } else { 0 };
-    let (queue, mut bytes) = (storage.dead_letters(), 0);
+    let queue = storage.dead_letters();
+    let mut bytes = 0;
     while items.len() < limit
         && bytes < PAGE_BYTES
         && let Some(number) = queue.number_after(dead_after)

@@ -81,11 +81,9 @@ fn server_tls_config(folder: &Path, server: &TestCert, clients: &TestCa) -> Serv
 #[test]
 fn client_certificate_replaces_the_token() {
     let folder = tempfile::tempdir().unwrap();
-    let (servers, clients, untrusted) = (
-        TestCa::new().unwrap(),
-        TestCa::new().unwrap(),
-        TestCa::new().unwrap(),
-    );
+    let servers = TestCa::new().unwrap();
+    let clients = TestCa::new().unwrap();
+    let untrusted = TestCa::new().unwrap();
     let server = servers.server(&["127.0.0.1"]).unwrap();
     let config = config::AdminConfig {
         tls: Some(server_tls_config(folder.path(), &server, &clients)),
@@ -98,10 +96,8 @@ fn client_certificate_replaces_the_token() {
     let send = |identity: Option<&TestCert>, request: &str| {
         tls_request(address, &servers, identity, request)
     };
-    let (ann, eve) = (
-        clients.client("ann").unwrap(),
-        untrusted.client("ann").unwrap(),
-    );
+    let ann = clients.client("ann").unwrap();
+    let eve = untrusted.client("ann").unwrap();
     // Only the probes are available without a certificate.
     assert_eq!(send(None, "GET /livez").unwrap().0, 200);
     assert_eq!(send(None, "GET /api/v1/status").unwrap().0, 401);
@@ -153,7 +149,8 @@ fn client_certificate_replaces_the_token() {
 #[test]
 fn idle_client_does_not_block_other_handshakes() {
     let folder = tempfile::tempdir().unwrap();
-    let (servers, clients) = (TestCa::new().unwrap(), TestCa::new().unwrap());
+    let servers = TestCa::new().unwrap();
+    let clients = TestCa::new().unwrap();
     let server = servers.server(&["127.0.0.1"]).unwrap();
     let config = config::AdminConfig {
         tls: Some(server_tls_config(folder.path(), &server, &clients)),

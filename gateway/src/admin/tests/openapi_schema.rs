@@ -196,7 +196,8 @@ async fn responses_match_the_openapi_description() {
     let (_, body) = get(server.address(), "/api/v1/openapi.json", bearer);
     let document: Value = serde_json::from_str(&body).unwrap();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
-    let (mut ids, mut main_loops) = (HashSet::new(), tokio::task::JoinSet::new());
+    let mut ids = HashSet::new();
+    let mut main_loops = tokio::task::JoinSet::new();
     let paths = document["paths"].as_object().unwrap().iter();
     // These streams never end by themselves.
     let streams = ["/api/v1/events", "/api/v1/routes/{name}/tap"];

@@ -17,7 +17,8 @@ fn start(state: &Arc<GatewayState>) -> AdminServer {
 fn publish(server: &AdminServer, role: &str, message: &Value) -> (u16, Value) {
     let stream = TcpStream::connect(server.address()).unwrap();
     let header = format!("authorization: Bearer {role}\r\n");
-    let (path, body) = ("/api/v1/routes/up/publish", message.to_string());
+    let path = "/api/v1/routes/up/publish";
+    let body = message.to_string();
     let (code, _, json) = send_request(stream, "POST", path, &header, &body);
     (code, json)
 }
@@ -37,7 +38,8 @@ fn open_tap(server: &AdminServer) -> impl Iterator<Item = Value> + use<> {
 
 #[test]
 fn tap_and_publish_need_the_operate_role_and_are_audited() {
-    let (state, folder) = (state(), tempfile::tempdir().unwrap());
+    let state = state();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
     let settings = AuditSettings {
         to: AuditDestination::File(file.clone()),

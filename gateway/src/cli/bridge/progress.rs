@@ -32,7 +32,8 @@ pub(super) struct Progress<'a> {
 
 impl<'a> Progress<'a> {
     pub(super) fn new(state: &'a GatewayState, draft: &'a ConfigDraft) -> Self {
-        let (is_terminal, now) = (std::io::stdout().is_terminal(), Instant::now());
+        let is_terminal = std::io::stdout().is_terminal();
+        let now = Instant::now();
         let period = if is_terminal {
             TERMINAL_PERIOD
         } else {
@@ -54,7 +55,8 @@ impl<'a> Progress<'a> {
     /// Waits for the next line and prints it. Cancel safe.
     pub(super) async fn tick(&mut self) {
         self.interval.tick().await;
-        let (counts, problem) = (self.counts(true), self.problem());
+        let counts = self.counts(true);
+        let problem = self.problem();
         let suffix = problem.as_ref().map(|problem| format!("; {problem}"));
         let line = counts + &suffix.unwrap_or_default();
         if !self.is_terminal {
@@ -80,7 +82,8 @@ impl<'a> Progress<'a> {
         let Some(route) = &self.route else {
             return String::new();
         };
-        let (counters, now) = (route.engine().counters(), Instant::now());
+        let counters = route.engine().counters();
+        let now = Instant::now();
         let (since, before) = std::mem::replace(&mut self.previous, (now, counters.delivered));
         let mut line = format!(
             "received {}, delivered {}",
@@ -91,10 +94,8 @@ impl<'a> Progress<'a> {
                 counters.delivered.saturating_sub(before) as f64 / (now - since).as_secs_f64();
             line += &format!(" ({rate:.*}/s)", usize::from(rate < 10.0));
         }
-        let (queued, dropped) = (
-            counters.queued + counters.in_flight,
-            counters.dropped.total(),
-        );
+        let queued = counters.queued + counters.in_flight;
+        let dropped = counters.dropped.total();
         line += &format!(", queued {queued}, dropped {dropped}");
         let optional_counts = [
             ("dead-lettered", counters.dead_lettered.total()),

@@ -40,7 +40,8 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
 }
 
 fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
-    let (name, mut code) = (spec.name(), OK);
+    let name = spec.name();
+    let mut code = OK;
     if results.is_empty() {
         let protocol = spec.adapter.title;
         return terminal::out(format!(

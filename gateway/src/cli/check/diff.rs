@@ -29,10 +29,8 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8
         )
     });
     // The admin API does not reveal secrets.
-    let (old, new) = (
-        Settings::from_redacted(settings),
-        config.loaded.settings.without_secrets(),
-    );
+    let old = Settings::from_redacted(settings);
+    let new = config.loaded.settings.without_secrets();
     let changes = old.changes(&new);
     let restart = needs_restart(&old, &changes);
     if changes.is_empty() {
@@ -44,7 +42,8 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8
                 .as_ref()
                 .map_or_else(|| "-".to_owned(), Value::to_string)
         };
-        let (before, after) = (display(&change.before), display(&change.after));
+        let before = display(&change.before);
+        let after = display(&change.after);
         terminal::out(format!("{}: {before} -> {after}", change.path));
     }
     super::orphans::print(&client, config);

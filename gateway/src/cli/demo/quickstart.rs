@@ -381,7 +381,8 @@ impl Addresses {
                 others += &format!("  {name:<10} {address}\n");
             }
         }
-        let (mut demo, mut filter) = (String::new(), "plant.#");
+        let mut demo = String::new();
+        let mut filter = "plant.#";
         if let Some(samples) = samples {
             // This filter excludes the demo's own messages.
             filter = "plant.7.#";

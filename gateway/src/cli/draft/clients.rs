@@ -24,7 +24,8 @@ impl<'a> TestCommands<'a> {
         spec: &RouteSpec,
         folder: &Path,
     ) -> Self {
-        let (source, sink) = (spec.source.syntax, spec.sink.syntax);
+        let source = spec.source.syntax;
+        let sink = spec.sink.syntax;
         let filter = route.from.selection.get(Field::Topic);
         let topic = example_topic(source, filter.unwrap_or_default());
         let everything = || sink.wildcards()[1].unwrap_or_default().to_owned();

@@ -27,7 +27,8 @@ pub(super) fn connect(url: &BrokerUrl) -> Option<TcpStream> {
 /// Returns whether the server at `url` speaks the URL's protocol.
 fn speaks_protocol(url: &BrokerUrl) -> bool {
     let exchange = || {
-        let (greeting, mut stream) = (url.setup.greeting?, connect(url)?);
+        let greeting = url.setup.greeting?;
+        let mut stream = connect(url)?;
         let mut response = vec![0; greeting.response.len()];
         stream.set_read_timeout(Some(TIMEOUT)).ok()?;
         stream.write_all(greeting.request).ok()?;

@@ -210,11 +210,9 @@ pub(super) fn add_clients(
         return Ok(None);
     };
     let everything = url.setup.join.default.unwrap_or_default();
-    let (protocol, bind, all) = (
-        url.protocol,
-        generated.bind_address(address),
-        toml_string(everything),
-    );
+    let protocol = url.protocol;
+    let bind = generated.bind_address(address);
+    let all = toml_string(everything);
     let warning =
         record_anonymous_access_warning(generated, address, adapter.title, has_broker_access);
     generated.draft.listeners += &format!(
@@ -242,7 +240,8 @@ fn add_peers(
     address: SocketAddr,
     has_brokers: bool,
 ) {
-    let (mut publish, mut subscribe) = (Vec::new(), Vec::new());
+    let mut publish = Vec::new();
+    let mut subscribe = Vec::new();
     let peers = |path: String, pattern, allowed: &mut Vec<String>| {
         allowed.push(toml_string(&path));
         RouteEndpoint {
@@ -254,7 +253,8 @@ fn add_peers(
         }
     };
     for member in members {
-        let (name, join) = (&member.broker.name, &member.broker.setup().join);
+        let name = &member.broker.name;
+        let join = &member.broker.setup().join;
         generated.draft.routes.push(Route {
             name: format!("{name}-in"),
             from: member.live_source(),
@@ -268,11 +268,9 @@ fn add_peers(
             });
         }
     }
-    let (bind, publish, subscribe) = (
-        generated.bind_address(address),
-        publish.join(", "),
-        subscribe.join(", "),
-    );
+    let bind = generated.bind_address(address);
+    let publish = publish.join(", ");
+    let subscribe = subscribe.join(", ");
     let warning =
         record_anonymous_access_warning(generated, address, "weida, any key", has_brokers);
     let separator = if generated.draft.listeners.is_empty() {

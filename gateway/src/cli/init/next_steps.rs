@@ -164,10 +164,8 @@ fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> 
         false => identity::load_or_create(settings),
     };
     let fingerprint = identity.ok()?.fingerprint().ok()?;
-    let (address, name) = (
-        reachable(generated.listeners.peers?),
-        route.from.broker.as_ref()?,
-    );
+    let address = reachable(generated.listeners.peers?);
+    let name = route.from.broker.as_ref()?;
     Some(format!(
         "weida sub --identity me.pem 'weida://{fingerprint}@{address}/{name}'"
     ))

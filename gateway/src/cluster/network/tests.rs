@@ -85,7 +85,8 @@ async fn initial_packet(runtime: &Runtime) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let url = format!("weida://{}/", socket.local_addr().unwrap());
     let key = Identity::generate().unwrap().fingerprint().unwrap();
-    let (requester, mut packet) = (runtime.requester(Trust::pin(key)), vec![0; 2048]);
+    let requester = runtime.requester(Trust::pin(key));
+    let mut packet = vec![0; 2048];
     let length = tokio::select! {
         result = requester.connect(&url) => panic!("{result:?}"),
         length = socket.recv(&mut packet) => length.unwrap(),
@@ -102,7 +103,8 @@ async fn unfinished_handshakes_are_limited_and_do_not_keep_a_gateway_out() {
     let mut sockets = Vec::new();
     loop {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (packet, mut reply) = (initial_packet(&stranger).await, [0; 2048]);
+        let packet = initial_packet(&stranger).await;
+        let mut reply = [0; 2048];
         let sent = socket.send_to(&packet, &owner.transport.address).await;
         sent.unwrap();
         let received = timeout(TIMEOUT, socket.recv(&mut reply)).await;

@@ -166,10 +166,8 @@ async fn import_fails_while_a_gateway_runs_and_waits_for_one_that_was_killed() {
 
 #[tokio::test(start_paused = true)]
 async fn no_gateway_starts_on_an_unfinished_import() {
-    let (fixture, ban) = (
-        Fixture::new(),
-        ("!bans", r#"[{"clients": "user:ann", "version": 1}]"#),
-    );
+    let fixture = Fixture::new();
+    let ban = ("!bans", r#"[{"clients": "user:ann", "version": 1}]"#);
     fixture
         .import(&store(&[ban, ("Z", "old")]).await, drop)
         .await

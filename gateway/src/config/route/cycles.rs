@@ -43,7 +43,8 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
         }
     }
     for route in routes {
-        let (source, sink) = (&route.source.node, &route.sink.node);
+        let source = &route.source.node;
+        let sink = &route.sink.node;
         if links
             .iter()
             .any(|(from, to)| from.is_same_node(sink) && to.is_same_node(source))
@@ -71,7 +72,8 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
                 help: "give the destination a topic prefix that the other route does not read");
         }
         if republishes_unchanged(writer.route) {
-            let (to, key) = (&writer.route.to, writer.route.sink.template_key);
+            let to = &writer.route.to;
+            let key = writer.route.sink.template_key;
             report!(out, warning "W024" at to.section.location(),
                 "this route publishes messages to the broker and {key} that they came from, so \
                  subscribers receive them twice";
@@ -95,7 +97,9 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
 /// Returns whether a route writes messages to the broker and topic that it read them from. Where
 /// that is a cycle error, returns `false`.
 fn republishes_unchanged(route: &RouteConfig) -> bool {
-    let (source, sink, template) = (&route.source, &route.sink, &route.route.topic);
+    let source = &route.source;
+    let sink = &route.sink;
+    let template = &route.route.topic;
     let Some(from) = &route.from else {
         return false;
     };
@@ -178,7 +182,8 @@ impl<'a> Edge<'a> {
     /// A step through a broker counts only if the destination rejects cycles and the reader
     /// subscribes to a topic that this route writes.
     fn forms_cycle_step(&self, reader: &Self) -> bool {
-        let (sink, source) = (&self.route.sink, &reader.origin.source);
+        let sink = &self.route.sink;
+        let source = &reader.origin.source;
         if !matches!(sink.node, GraphNode::Broker(_)) {
             return true;
         }

@@ -223,8 +223,12 @@ impl<'a> RouteLoader<'a> {
         out: &mut Diagnostics,
     ) -> Option<RouteConfig> {
         let tenant = self.tenant(&draft, out);
-        let (section, options, to) = (&draft.section, &draft.options, &draft.to);
-        let (source, sink, settings) = (&draft.source, &draft.sink, self.scope.settings);
+        let section = &draft.section;
+        let options = &draft.options;
+        let to = &draft.to;
+        let source = &draft.source;
+        let sink = &draft.sink;
+        let settings = self.scope.settings;
         draft.check(settings.store_is_durable, out);
         if options.topic_mapping != TopicMapping::default()
             && (source.syntax.separator() == '/') == (sink.syntax.separator() == '/')
@@ -370,7 +374,8 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
             "`ordering_key` has no effect with `ordering = \"total\"`";
             help: "remove it, or write `ordering = \"per-key\"`");
     }
-    let (set, compute) = (&options.headers.set, &options.headers.compute);
+    let set = &options.headers.set;
+    let compute = &options.headers.compute;
     let headers = set.keys().map(|name| ("headers.set", name));
     let headers = headers.chain(compute.keys().map(|name| ("headers.compute", name)));
     for (key, name) in headers.filter(|(_, name)| is_reserved(name, HeaderDirection::Weida)) {

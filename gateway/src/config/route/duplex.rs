@@ -31,12 +31,14 @@ impl RouteLoader<'_> {
     ) -> Option<RouteConfig> {
         let id = format!("{}{RETURN_SUFFIX}", route.route.id);
         let name = format!("{}{RETURN_SUFFIX}", route.route.name);
-        let (instances, mut scope) = (self.scope.instances, self.end_scope(&id));
+        let instances = self.scope.instances;
+        let mut scope = self.end_scope(&id);
         let is_duplex =
             |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
         let address_key =
             |end: &AnyEnd| end.adapter.end_key.filter(|_| !end.section.has("pattern"));
-        let (from, to) = (route.from.as_ref()?, &route.to);
+        let from = route.from.as_ref()?;
+        let to = &route.to;
         let section = route.section.without(&["to.topic"]);
         let section = match (is_duplex(from), is_duplex(to)) {
             _ if route.route.is_request => return None,

@@ -20,7 +20,8 @@ pub(super) fn compile_route(
     max_message_bytes: usize,
     out: &mut Diagnostics,
 ) -> Option<Pipeline> {
-    let (section, options) = (&draft.section, &draft.options);
+    let section = &draft.section;
+    let options = &draft.options;
     if let Some(key) =
         ordering_key.filter(|key| key.is_static() && key.as_str().starts_with("json."))
     {
@@ -101,7 +102,8 @@ pub(super) fn compile_route(
 
 /// Returns the types of `protobuf.read` and `protobuf.write`.
 fn message_types(draft: &RouteDraft, out: &mut Diagnostics) -> Option<[Option<MessageType>; 2]> {
-    let (section, protobuf) = (&draft.section, draft.options.protobuf.as_ref()?);
+    let section = &draft.section;
+    let protobuf = draft.options.protobuf.as_ref()?;
     if draft.options.transform.is_none() && protobuf.write.is_some() {
         report!(out, error "E058" at section.key("protobuf.write"),
             "`protobuf.write` needs a `transform`";
@@ -138,7 +140,8 @@ fn lookup(draft: &RouteDraft, out: &mut Diagnostics) -> Option<Lookup> {
 
 /// Reports each `{meta.NAME}` of the destination whose header the route replaces or removes.
 fn check_replaced_headers(draft: &RouteDraft, destination: &Template, out: &mut Diagnostics) {
-    let (headers, is_http) = (&draft.options.headers, destination.syntax().is_http_path());
+    let headers = &draft.options.headers;
+    let is_http = destination.syntax().is_http_path();
     for name in destination.header_names() {
         let location = draft.to.section.value(draft.sink.template_key);
         let covers = |key: &String| {
@@ -167,7 +170,9 @@ fn check_withheld_headers(
     ordering_key: Option<&Template>,
     out: &mut Diagnostics,
 ) {
-    let (section, options, source) = (&draft.section, &draft.options, &draft.source);
+    let section = &draft.section;
+    let options = &draft.options;
+    let source = &draft.source;
     let Some(kept) = &source.kept_credentials else {
         return;
     };
@@ -211,7 +216,8 @@ fn named_headers(expression: &str) -> impl Iterator<Item = &str> {
     expression
         .match_indices("headers")
         .filter_map(move |(at, word)| {
-            let (before, after) = (&expression[..at], &expression[at + word.len()..]);
+            let before = &expression[..at];
+            let after = &expression[at + word.len()..];
             if before.ends_with(|c| is_word(c) || c == '.') || after.starts_with(is_word) {
                 return None;
             }

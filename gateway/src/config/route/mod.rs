@@ -264,7 +264,8 @@ impl RouteConfig {
     /// Returns the engine's settings, except those that depend on the store and on other routes.
     #[must_use]
     pub fn settings(&self) -> RouteSettings {
-        let (route, options) = (&self.route, &self.options);
+        let route = &self.route;
+        let options = &self.options;
         let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
         let idempotent = self.idempotent && !at_most_once;
         let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());

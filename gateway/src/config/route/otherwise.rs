@@ -42,7 +42,8 @@ pub(super) fn link(routes: &mut [RouteConfig], out: &mut Diagnostics) {
 /// Returns the part of a route's `from` that decides which messages its filters can match. An
 /// unknown key counts, so that a message is forwarded twice rather than not at all.
 fn origin(route: &RouteConfig) -> Option<Value> {
-    let (mut table, source) = (route.from.as_ref()?.section.to_json(), &route.source);
+    let mut table = route.from.as_ref()?.section.to_json();
+    let source = &route.source;
     let is_filter = |value: &Value| {
         let mut filters = source.filters.iter().chain(&source.prefixes);
         filters.any(|filter| value == filter)

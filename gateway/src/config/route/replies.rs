@@ -27,7 +27,8 @@ pub(super) fn confine(routes: &mut [RouteConfig]) {
 fn written_at(node: &GraphNode, routes: &[RouteConfig]) -> Vec<WrittenNames> {
     let mut written = Vec::new();
     for writer in routes {
-        let (route, sink) = (&writer.route, &writer.sink);
+        let route = &writer.route;
+        let sink = &writer.sink;
         // Replies to a queue go through the default exchange.
         let is_elsewhere = sink.namespace.as_ref().is_some_and(|name| !name.is_empty());
         if is_elsewhere || !sink.node.is_same_node(node) {

@@ -369,7 +369,8 @@ impl DownstreamRoute {
     /// only if the reader was the last route to mark the message, and the topic lacks all of the
     /// reader's fixed prefixes.
     fn may_have_written(&self, envelope: &Envelope) -> bool {
-        let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
+        let topic = &envelope.topic;
+        let last = envelope.via.as_slice().last();
         let separator = self.route.topic.syntax().separator();
         let name = format!("{}{separator}", topic.as_str());
         !last.is_some_and(|mark| self.mark.matches_mark(*mark))
@@ -382,7 +383,8 @@ impl DownstreamRoute {
         let mut returned = envelope.clone();
         returned.topic = Topic::new(self.route.source_syntax, name);
         destination_name(&self.route, &returned).is_some_and(|renamed| {
-            let (syntax, topic) = (self.route.topic.syntax().unbounded(), &envelope.topic);
+            let syntax = self.route.topic.syntax().unbounded();
+            let topic = &envelope.topic;
             renamed == topic.as_str()
                 || syntax.name_to(topic.syntax(), &renamed).as_deref() == Ok(topic.as_str())
         })

@@ -67,7 +67,8 @@ impl Fixture {
 
     /// Completes every queued message, and returns how many there were.
     fn complete(&mut self, outcome: &Outcome, reason: &'static str) -> usize {
-        let (mut cx, mut batch) = (Context::from_waker(Waker::noop()), Vec::new());
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut batch = Vec::new();
         let mut count = 0;
         while self.sink.poll_recv_many(&mut cx, &mut batch, 64).is_ready() {
             for delivery in batch.drain(..) {

@@ -35,13 +35,15 @@ impl TestRoute {
     /// Completes every message with `outcome`, and returns each as `NAME PAYLOAD`.
     pub(super) async fn receive(&mut self, outcome: Outcome) -> Vec<String> {
         self.sink.set_state(ConnectionState::Connected);
-        let (mut batch, mut all) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut all = Vec::new();
         while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
             .await
             .is_ok()
         {
             for delivery in batch.drain(..) {
-                let (route, envelope) = (&self.handle.config().route, &delivery.envelope);
+                let route = &self.handle.config().route;
+                let envelope = &delivery.envelope;
                 let name = route
                     .destination_name(envelope, &ReservedNames::NONE)
                     .unwrap();
@@ -173,7 +175,8 @@ async fn spooled_message_is_dead_lettered_as_it_arrived() {
     route.sink.set_state(ConnectionState::Connected);
     let mut batch = Vec::new();
     route.sink.recv_many(&mut batch, 1).await;
-    let (config, replayed) = (route.handle.config(), &batch[0].envelope);
+    let config = route.handle.config();
+    let replayed = &batch[0].envelope;
     let name = config
         .route
         .destination_name(replayed, &ReservedNames::NONE);
@@ -201,7 +204,8 @@ async fn sink_that_dead_letters_later_stores_the_original() {
     let mut batch = Vec::new();
     route.sink.recv_many(&mut batch, 1).await;
     route.sink.complete([(batch[0].id, Outcome::Stored)]);
-    let (envelope, cause) = (Envelope::clone(&batch[0].envelope), DropCause::BadName);
+    let envelope = Envelope::clone(&batch[0].envelope);
+    let cause = DropCause::BadName;
     let outcome = route.sink.dead_letter(envelope, cause, "rejected").await;
     assert_eq!(outcome, Outcome::DeadLettered(cause));
     assert_eq!(route.dead_letters().await, b"1");
@@ -231,7 +235,8 @@ async fn original_counts_toward_the_buffer() {
 async fn arrival_time_survives_the_spool_a_restart_and_a_replay() {
     let disk = FaultyStore::new();
     let mut route = TestRoute::restart(&disk, SPILL).await;
-    let (derived, mut pinned) = (message("1"), message("2"));
+    let derived = message("1");
+    let mut pinned = message("2");
     pinned.arrival = 1_767_225_600_123_000_456.try_into().ok();
     let expected = derived.arrival_nanos();
     route.source.push(Some(0), derived);

@@ -74,7 +74,8 @@ async fn move_waits_for_room_on_a_full_disk() {
 /// Spools messages so large that each is moved with a write of its own.
 async fn spool_large(route: &mut TestRoute, numbers: [u8; 3]) {
     for number in numbers {
-        let (topic, payload) = (Topic::new(&WEIDA, "t"), vec![number; 600_000].into());
+        let topic = Topic::new(&WEIDA, "t");
+        let payload = vec![number; 600_000].into();
         let envelope = Envelope::new(topic, payload, Instant::now());
         route.source.push(Some(0), envelope);
     }
@@ -99,10 +100,8 @@ async fn move_keeps_the_order_after_a_crash_at_any_write() {
         drop(new);
 
         let persistence = open_persistence(&disk).await;
-        let (mut new, old) = (
-            TestRoute::new(&persistence, "new", SPILL),
-            open_old(&persistence),
-        );
+        let mut new = TestRoute::new(&persistence, "new", SPILL);
+        let old = open_old(&persistence);
         crashed_halfway |= matches!(old.stored_messages(), 1 | 2);
         if persistence.moves().target("old").is_some() {
             old.orphan().unwrap().start_move(&new.handle).await.unwrap();

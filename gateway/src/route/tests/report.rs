@@ -131,7 +131,8 @@ async fn shutdown_forwards_held_values() {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_of_an_outage_keeps_one_message_per_interval() {
-    let (disk, keys) = (FaultyStore::new(), format!("{INTERVAL}\n{SPILL}"));
+    let disk = FaultyStore::new();
+    let keys = format!("{INTERVAL}\n{SPILL}");
     let mut route = TestRoute::restart(&disk, &keys).await;
     for number in 0..7 {
         route.report(&[&format!("a {number}")]).await;

@@ -82,7 +82,8 @@ async fn message_that_cannot_be_split_is_dead_lettered_whole_and_split_by_its_re
 
 #[tokio::test(start_paused = true)]
 async fn spooled_parts_survive_a_restart_and_are_not_split_again() {
-    let (disk, keys) = (FaultyStore::new(), format!("{SPLIT}\n{SPILL}"));
+    let disk = FaultyStore::new();
+    let keys = format!("{SPLIT}\n{SPILL}");
     let mut route = TestRoute::restart(&disk, &keys).await;
     route.source.push(Some(7), message("[[1,2],[3]]"));
     assert_eq!(

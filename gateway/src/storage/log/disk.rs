@@ -52,12 +52,15 @@ impl DiskStore {
     /// Recovers the store and starts its threads.
     pub(super) fn open(fs: Arc<dyn FileSystem>, config: WriterConfig) -> Result<Self, FolderError> {
         let metrics = Arc::clone(&config.metrics);
-        let (max_bytes, min_free_disk) = (Arc::clone(&config.max_bytes), config.min_free_disk);
-        let (is_copy, is_damaged_copy) = (config.is_copy, Arc::<AtomicBool>::default());
+        let max_bytes = Arc::clone(&config.max_bytes);
+        let min_free_disk = config.min_free_disk;
+        let is_copy = config.is_copy;
+        let is_damaged_copy = Arc::<AtomicBool>::default();
         let options = Options {
             may_correct: is_state,
             on_damage: Arc::new({
-                let (metrics, is_damaged) = (Arc::clone(&metrics), Arc::clone(&is_damaged_copy));
+                let metrics = Arc::clone(&metrics);
+                let is_damaged = Arc::clone(&is_damaged_copy);
                 move |damage| {
                     is_damaged.fetch_or(is_copy && damage.kind.is_loss(), Ordering::Relaxed);
                     report_damage(&metrics, damage);
@@ -73,7 +76,8 @@ impl DiskStore {
         let writer = WriterThread::new(writer, config);
         let writer = (Builder::new().name("store".into())).spawn(move || writer.run(&requests))?;
         let checker = Builder::new().name("store-check".into()).spawn({
-            let (reader, metrics) = (reader.clone(), Arc::clone(&metrics));
+            let reader = reader.clone();
+            let metrics = Arc::clone(&metrics);
             move || {
                 check(&reader, &metrics, |pause| {
                     stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)

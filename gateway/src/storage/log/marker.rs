@@ -36,7 +36,8 @@ pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics
 
 /// Records in `data_dir` that the store has been opened.
 pub(crate) fn mark_store(data_dir: &Path, settings: &Settings) {
-    let (marker, path) = (data_dir.join(MARKER), settings.path.as_os_str().as_bytes());
+    let marker = data_dir.join(MARKER);
+    let path = settings.path.as_os_str().as_bytes();
     if settings.engine == StoreEngine::Log && std::fs::read(&marker).ok().as_deref() != Some(path) {
         // A full disk must not prevent the start. The next start tries again.
         let _: std::io::Result<()> = std::fs::write(marker, path);

@@ -62,7 +62,8 @@ impl StoreMetrics {
 
     /// Returns the stored bytes and the free bytes of the disk, as last recorded.
     pub(super) fn usage(&self) -> (u64, u64) {
-        let (bytes, free_bytes) = (self.bytes.get(), self.free_bytes.get());
+        let bytes = self.bytes.get();
+        let free_bytes = self.free_bytes.get();
         (bytes.unsigned_abs(), free_bytes.unsigned_abs())
     }
 

@@ -111,7 +111,9 @@ impl Snapshot {
         progress: Progress<'_>,
     ) -> Result<u64, FolderError> {
         let total = self.reader.usage().rows;
-        let (mut start, mut done, mut copied) = (Vec::new(), 0, 0);
+        let mut start = Vec::new();
+        let mut done = 0;
+        let mut copied = 0;
         loop {
             let rows = self.reader.scan_bytes(&start, PAGE_BYTES)?;
             let Some(last) = rows.last() else { break };

@@ -308,7 +308,8 @@ impl WriterThread {
                 Write::Delete(key) => last.insert(key, 0),
             };
         }
-        let (mut added, mut removed) = (0, 0);
+        let mut added = 0;
+        let mut removed = 0;
         for (key, size) in last {
             let row = self.log.reader().get(key);
             let row = row.map_err(|error| StoreError::Io(io::Error::other(error)))?;
@@ -316,7 +317,8 @@ impl WriterThread {
             removed += row.map_or(0, |row| key.len() + row.value.map_or(0, |v| v.len())) as u64;
         }
         let needed = (stored + added).saturating_sub(removed);
-        let (bound, min_free_bytes) = (self.size_limit(batch), self.min_free_bytes(batch));
+        let bound = self.size_limit(batch);
+        let min_free_bytes = self.min_free_bytes(batch);
         if added <= removed + batch.allowed_growth() {
             Ok(())
         } else if needed > bound {
@@ -383,7 +385,9 @@ fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request
     // The delay is measured from the request's arrival, so a request that already waited behind a
     // slow commit is not delayed further.
     let close_at = first.arrived + config.group_max_delay;
-    let (mut group, mut operations, mut syncing) = (Vec::new(), 0, 0);
+    let mut group = Vec::new();
+    let mut operations = 0;
+    let mut syncing = 0;
     let mut next = Some(first);
     while let Some(request) = next.take() {
         operations += request.batch.len().max(1);

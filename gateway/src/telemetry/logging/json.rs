@@ -47,7 +47,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         if suppressed > 0 {
             fields.insert("suppressed".to_owned(), suppressed.into());
         }
-        let (level, target) = (metadata.level(), Value::from(metadata.target()));
+        let level = metadata.level();
+        let target = Value::from(metadata.target());
         let msg = fields.remove("message").unwrap_or_default();
         writer.write_str(r#"{"ts":""#)?;
         SystemTime.format_time(&mut writer)?;

@@ -169,7 +169,8 @@ mod tests {
         static SECOND: TestCallsite = TestCallsite(2);
         let mut sites = CallSites::default();
         let start = Instant::now();
-        let (first, second) = (|| Identifier(&FIRST), || Identifier(&SECOND));
+        let first = || Identifier(&FIRST);
+        let second = || Identifier(&SECOND);
         let mut written = |site, at| sites.admit(site, || "here:7".to_owned(), at).is_some();
         let burst = (0..1000).filter(|_| written(first(), start)).count();
         assert_eq!(burst, 100);

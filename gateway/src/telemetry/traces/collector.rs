@@ -119,7 +119,8 @@ async fn send(
     if !head.status.is_success() {
         return Err(ExportError::Http(head.status));
     }
-    let (mut body, mut prefix_bytes) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut prefix_bytes = 0;
     let trailers = read_body(incoming, MAX_RESPONSE_BYTES, &mut body).await;
     let trailers = trailers.map_err(ExportError::Body)?;
     if config.protocol == OtlpProtocol::Grpc {

@@ -23,7 +23,8 @@ impl Tracer {
     /// Dropping the future loses the spans of the request in flight.
     pub async fn export(self: Arc<Self>, gateway: Arc<str>, stop: CancellationToken) {
         let mut collector = OtlpClient::default();
-        let (mut is_failing, mut is_last) = (false, false);
+        let mut is_failing = false;
+        let mut is_last = false;
         while !is_last {
             is_last = tokio::select! {
                 biased;

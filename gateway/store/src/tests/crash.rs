@@ -115,7 +115,8 @@ impl Workload {
         let mut changes = Vec::new();
         for _ in 0..=self.random.below(3) {
             let id = self.random.below(3);
-            let (queue, count) = (&mut self.queues[id], 1 + self.random.below(3));
+            let queue = &mut self.queues[id];
+            let count = 1 + self.random.below(3);
             let key = |number| queue_key(id as u16, number);
             match self.random.below(8) {
                 0..3 => {
@@ -130,10 +131,8 @@ impl Workload {
         let mut state = self.states[self.states.len() - 1].clone();
         let mut batch = Vec::new();
         for (key, puts) in changes {
-            let (tag, filler) = (
-                self.random.below(1 << 30),
-                ".".repeat(self.random.below(60)),
-            );
+            let tag = self.random.below(1 << 30);
+            let filler = ".".repeat(self.random.below(60));
             let value = puts.then(|| format!("<{tag}{filler}>").into_bytes());
             match &value {
                 Some(value) => state.insert(key.clone(), value.clone()),

@@ -183,7 +183,8 @@ fn damaged_index_costs_no_row() {
 #[test]
 fn unreadable_store_is_left_untouched() {
     for is_closed in [false, true] {
-        let (mut zeroed, mut without_log) = (filled(is_closed), filled(is_closed));
+        let mut zeroed = filled(is_closed);
+        let mut without_log = filled(is_closed);
         zeroed.values_mut().for_each(|file| file.fill(0));
         without_log.retain(|name, _| !name.ends_with(".log"));
         let mut only_index_intact = filled(true);
@@ -208,7 +209,8 @@ fn payload_cannot_forge_a_record() {
     let mut store = TestStore::open(&fs, options(SEGMENT_BYTES)).unwrap();
     store.push(0, 0..1).unwrap();
     // The sender knows the format, the offset and the sequence number, but not the salt.
-    let (victim, mut payload) = (queue_key(0, 0), Vec::new());
+    let victim = queue_key(0, 0);
+    let mut payload = Vec::new();
     let forged = Record {
         key: Key::Whole(&victim),
         change: Change::Delete(1),
@@ -250,7 +252,8 @@ fn damaged_update_is_not_replaced_by_the_old_value() {
     let fs = SimulatedFs::default();
     let mut store = TestStore::open(&fs, options(SEGMENT_BYTES)).unwrap();
     store.push(0, 0..2).unwrap();
-    let (key, update) = (queue_key(0, 1), message(7));
+    let key = queue_key(0, 1);
+    let update = message(7);
     store.writer.append([[Write::Put(&key, &update)]]).unwrap();
     store.writer.close().unwrap();
     let mut files = fs.files();

@@ -126,9 +126,11 @@ fn behaves_like_an_ordered_map() {
         let mut store = TestStore::open(&SimulatedFs::default(), options(4096)).unwrap();
         let mut model = Rows::new();
         for step in 0..100 {
-            let (first, value) = (key(&mut random), message(step));
+            let first = key(&mut random);
+            let value = message(step);
             let keys = (0..=random.below(6) as u64).map(|n| crate::index::nth_key(&first, n));
-            let (keys, puts): (Vec<_>, _) = (keys.collect(), random.below(3) > 0);
+            let keys: Vec<_> = keys.collect();
+            let puts = random.below(3) > 0;
             let batch = keys.iter().map(|key| match puts {
                 true => Write::Put(key, &value),
                 false => Write::Delete(key),
@@ -141,7 +143,9 @@ fn behaves_like_an_ordered_map() {
                 };
             }
             store.writer.maintain(false).unwrap();
-            let (start, end, limit) = (key(&mut random), key(&mut random), random.below(20));
+            let start = key(&mut random);
+            let end = key(&mut random);
+            let limit = random.below(20);
             let expected: Vec<_> = (model.keys())
                 .filter(|key| (&start..&end).contains(key))
                 .collect();

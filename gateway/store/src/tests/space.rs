@@ -58,7 +58,8 @@ fn updates_do_not_grow_the_store() {
     let mut store = TestStore::open(&fs, options(SEGMENT_BYTES)).unwrap();
     let mut random = Random(0);
     for step in 0..10_000 {
-        let (key, value) = ([random.below(250) as u8], message(step));
+        let key = [random.below(250) as u8];
+        let value = message(step);
         store.writer.append([[Write::Put(&key, &value)]]).unwrap();
         store.writer.maintain(false).unwrap();
         assert!(fs.used_bytes() < 10 * SEGMENT_BYTES as usize, "step {step}");

@@ -58,7 +58,8 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
     let mut published = HashMap::<u16, u64>::new();
     let mut login = Login::Accept;
     loop {
-        let (kind, channel) = (stream.read_u8().await.ok()?, stream.read_u16().await.ok()?);
+        let kind = stream.read_u8().await.ok()?;
+        let channel = stream.read_u16().await.ok()?;
         let mut frame = vec![0; stream.read_u32().await.ok()? as usize];
         stream.read_exact(&mut frame).await.ok()?;
         stream.read_u8().await.ok()?;

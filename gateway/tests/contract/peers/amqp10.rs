@@ -38,7 +38,8 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
         mechanisms: vec!["PLAIN".into()],
         ..ConnectionLimits::default()
     };
-    let (mut machine, mut input) = (Connection::new(limits, Instant::now()), BytesMut::new());
+    let mut machine = Connection::new(limits, Instant::now());
+    let mut input = BytesMut::new();
     let mut login = Login::Accept;
     loop {
         let Some(event) = machine.receive(&mut input, Instant::now()).ok()? else {

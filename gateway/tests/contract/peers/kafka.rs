@@ -45,7 +45,8 @@ async fn serve(mut stream: Stream, script: Script, address: SocketAddr) -> Optio
         let mut request = vec![0; stream.read_u32().await.ok()? as usize];
         stream.read_exact(&mut request).await.ok()?;
         let mut request = Bytes::from(request);
-        let (api, version) = (request.get_i16(), request.get_i16());
+        let api = request.get_i16();
+        let version = request.get_i16();
         let mut out = request.split_to(4).to_vec();
         let _client_id = string(&mut request);
         let mut login = Login::Accept;

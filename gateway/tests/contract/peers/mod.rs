@@ -60,12 +60,14 @@ fn listen<F: Future<Output = Option<()>> + Send + 'static>(
     serve: impl Fn(Stream, Script) -> F + Copy + Send + 'static,
 ) -> BoxFuture<'static, JoinSet<()>> {
     Box::pin(async move {
-        let (listener, mut task) = (TcpListener::bind(address).await.unwrap(), JoinSet::new());
+        let listener = TcpListener::bind(address).await.unwrap();
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((socket, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                let (closed, mut script) = (script.connection(), script.clone());
+                let closed = script.connection();
+                let mut script = script.clone();
                 connections.spawn(closed.run_until_cancelled_owned(async move {
                     let stream = Box::pin(accept(socket, &mut script)).await?;
                     serve(stream, script).await

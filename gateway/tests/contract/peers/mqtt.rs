@@ -30,7 +30,8 @@ impl Peer for Scripted {
 }
 
 async fn serve(mut stream: Stream, script: Script) -> Option<()> {
-    let (mut decoder, mut input) = (Decoder::server(Limits::default()), BytesMut::new());
+    let mut decoder = Decoder::server(Limits::default());
+    let mut input = BytesMut::new();
     let words = |number| Utf8Bytes::parse(&format!("error {number}")).ok();
     loop {
         let Decoded::Packet(packet) = decoder.decode(&mut input).unwrap() else {

@@ -36,8 +36,10 @@ const INFO: &str = r#"{"server_id":"S","version":"2.11.0","max_payload":1048576,
 
 async fn serve(mut stream: Stream, script: Script) -> Option<()> {
     write(&mut stream, format!("INFO {INFO}\r\n").as_bytes()).await?;
-    let (mut decoder, mut input) = (Decoder::new(Limits::default()), BytesMut::new());
-    let (mut inbox_id, mut hangs_up) = (String::new(), false);
+    let mut decoder = Decoder::new(Limits::default());
+    let mut input = BytesMut::new();
+    let mut inbox_id = String::new();
+    let mut hangs_up = false;
     loop {
         let Decoded::Op(op) = decoder.decode(&mut input).unwrap() else {
             stream.read_buf(&mut input).await.ok().filter(|n| *n > 0)?;

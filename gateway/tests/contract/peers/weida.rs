@@ -57,10 +57,8 @@ impl Peer for Scripted {
 }
 
 async fn answer(transfer: IncomingTransfer, binding: &Binding, script: &Script) -> Option<()> {
-    let (mut reporter, gateway) = (
-        transfer.reporter()?,
-        transfer.meta().peer.as_ref().and_then(PeerIdentity::key)?,
-    );
+    let mut reporter = transfer.reporter()?;
+    let gateway = transfer.meta().peer.as_ref().and_then(PeerIdentity::key)?;
     let payload = transfer.collect(64).await.ok()?;
     let (level, value) = match script.on_message(&payload) {
         Answer::Accept => (Acknowledgement::Accepted.into(), payload.len() as u64),

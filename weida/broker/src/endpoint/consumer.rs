@@ -196,9 +196,12 @@ impl<C: Codec> ConsumerTask<C> {
     /// message at once, and a single one does not use up its attempts in a tight loop.
     async fn settle_all(&self, mut written: mpsc::Receiver<(u64, Sent)>) {
         let mut waiting = FuturesUnordered::new();
-        let (mut arrived, mut ended) = (Vec::new(), Vec::new());
+        let mut arrived = Vec::new();
+        let mut ended = Vec::new();
         let mut pause = pin!(sleep(Duration::ZERO));
-        let (mut is_writing, mut is_paused, mut pauses) = (true, false, 0);
+        let mut is_writing = true;
+        let mut is_paused = false;
+        let mut pauses = 0;
         while is_writing || !waiting.is_empty() {
             tokio::select! {
                 biased;

@@ -108,7 +108,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
 
     /// Queues a transfer for reading, or refuses it. `request` is set for an exchange.
     pub(super) fn accept(&mut self, transfer: IncomingTransfer, request: Option<IncomingRequest>) {
-        let (meta, connection) = (transfer.meta(), transfer.connection());
+        let meta = transfer.meta();
+        let connection = transfer.connection();
         let sequence = C::sequence(meta);
         let responder = Responder {
             request,
@@ -116,7 +117,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             sequence: sequence.map(|sequence| (connection, sequence.id)),
             bytes: 0,
         };
-        let (id, number) = (responder.sequence, sequence.map(|sequence| sequence.number));
+        let id = responder.sequence;
+        let number = sequence.map(|sequence| sequence.number);
         let unread = match responder.can_respond() {
             true => &mut self.unread,
             false => &mut self.unread_unconfirmed,
@@ -160,7 +162,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         {
             // Messages without a key keep the order of their connection.
             let key = Some(C::ordering_key(transfer.meta()).unwrap_or_default());
-            let (reader, context) = (&mut self.reader, (permit, responder));
+            let reader = &mut self.reader;
+            let context = (permit, responder);
             if let Some(received) = reader.start(transfer, key, max_bytes, received_at, context) {
                 self.push(received);
             }
@@ -188,7 +191,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub(super) async fn advance(&mut self) {
-        let (inlet, results) = (&mut self.inlet, &mut self.results);
+        let inlet = &mut self.inlet;
+        let results = &mut self.results;
         let routed = poll_fn(|cx| match inlet {
             Some(inlet) => inlet.poll_results(cx, results),
             None => Poll::Pending,

@@ -57,7 +57,8 @@ impl<C: Codec> Queue<C> {
     /// Describes the durable subscriptions. The list is empty until the queue is loaded.
     #[must_use]
     pub fn subscriptions(&self) -> Vec<SubscriptionInfo> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         // While the queue is loading, the positions must not move.
         let ids = state.group_ids().into_iter().filter(|_| self.is_loaded());
         ids.filter_map(|id| state.describe(id, now)).collect()

@@ -148,7 +148,8 @@ impl<C: Codec> Queue<C> {
     async fn maintain(&self, stop: &CancellationToken) {
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut checked_at, mut dropped) = (Instant::now(), 0);
+        let mut checked_at = Instant::now();
+        let mut dropped = 0;
         loop {
             if !self.save().await {
                 let _: Option<()> = stop.run_until_cancelled(sleep(STORE_RETRY)).await;
@@ -261,7 +262,8 @@ impl<C: Codec> Queue<C> {
         let mut rows = self.store.read(seqs).await.ok()?;
         rows.sort_unstable_by_key(|(seq, _)| *seq);
         let messages: Vec<Arc<C::Message>> = rows.into_iter().map(|(_, message)| message).collect();
-        let (count, subscription) = (messages.len(), self.has_subscriptions.then_some(group));
+        let count = messages.len();
+        let subscription = self.has_subscriptions.then_some(group);
         let stored = self.store.dead_letter(messages, cause, subscription);
         stored.await.ok().map(|()| count)
     }
@@ -279,7 +281,8 @@ impl<C: Codec> Queue<C> {
             // After a failure, the messages are at worst delivered again.
             let _: Result<(), _> = self.store.remove(released).await;
         }
-        let (rows, sync) = (&changes.subscriptions, !changes.waiters.is_empty());
+        let rows = &changes.subscriptions;
+        let sync = !changes.waiters.is_empty();
         let is_written = rows.is_empty() || self.store.save_subscriptions(rows, sync).await.is_ok();
         let (_, bytes) = self.update(|state, _| {
             state.saved(changes, is_written);

@@ -143,9 +143,11 @@ impl<C: Codec> QueueState<C> {
             .consumers
             .get(&key)
             .filter(|new| new.identity.is_none())?;
-        let (connection, filter) = (new.attachment.connection, new.attachment.filter.clone());
+        let connection = new.attachment.connection;
+        let filter = new.attachment.filter.clone();
         let identity = Some((peer, instance.map(str::to_owned)));
-        let (mut predecessors, mut takeover) = (Vec::new(), None);
+        let mut predecessors = Vec::new();
+        let mut takeover = None;
         for other in &self.groups.get(&new.attachment.group)?.consumers {
             let old = self.consumers.get_mut(other);
             let Some(old) =
@@ -253,7 +255,9 @@ impl<C: Codec> QueueState<C> {
         let Some(group) = self.groups.get_mut(&consumer.attachment.group) else {
             return Work::Finish;
         };
-        let (mut batch, mut notices, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut notices = Vec::new();
+        let mut bytes = 0;
         while batch.len() < BATCH_MESSAGES
             && bytes < BATCH_BYTES
             && let Some(seq) = consumer.assigned.pop_front()

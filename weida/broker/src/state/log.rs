@@ -132,7 +132,8 @@ impl<C: Codec> Log<C> {
 
     /// Adds a new message.
     pub(super) fn push(&mut self, row: Row, message: Arc<C::Message>) {
-        let (seq, size) = (self.next_seq, row.size);
+        let seq = self.next_seq;
+        let size = row.size;
         self.next_seq += 1;
         self.insert(seq, row);
         self.cache.insert(seq, Arc::clone(&message));

@@ -91,7 +91,8 @@ impl<C: Codec> QueueState<C> {
         let mut ids = Vec::from_iter(self.overfull.iter().copied());
         ids.sort_by_key(|id| self.groups.get(id).map(|group| group.messages));
         while let Some(id) = ids.pop() {
-            let (mut seqs, mut bytes) = (Vec::new(), 0);
+            let mut seqs = Vec::new();
+            let mut bytes = 0;
             while let Some(group) = self.groups.get_mut(&id)
                 && (seqs.len() < BATCH_MESSAGES.min(max_messages) && bytes < BATCH_BYTES)
                 && (group.messages - seqs.len() as u64 > limits.max_messages

@@ -103,7 +103,8 @@ impl ProducerTable {
         let all = self.producers.iter();
         let candidates = all.filter(|((other, _), _)| !is_key_full || *other == key);
         if let Some((name, producer)) = candidates.min_by_key(|(_, producer)| producer.used_at) {
-            let (name, id) = (name.clone(), producer.id);
+            let name = name.clone();
+            let id = producer.id;
             self.producers.remove(&name);
             self.unsaved.insert(id, name);
         }

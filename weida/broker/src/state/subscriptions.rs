@@ -223,7 +223,8 @@ impl<C: Codec> QueueState<C> {
     /// Adds `elapsed` to the absence of each subscription without a consumer. Deletes those that
     /// have expired, and returns their descriptions.
     pub(crate) fn expire(&mut self, elapsed: Duration, now: Instant) -> Vec<SubscriptionInfo> {
-        let (expiry, mut expired) = (self.limits.expiry, Vec::new());
+        let expiry = self.limits.expiry;
+        let mut expired = Vec::new();
         for (id, group) in &mut self.groups {
             let is_absent = !group.has_consumers();
             let Some(owner) = &mut group.owner else {
@@ -315,7 +316,8 @@ impl<C: Codec> QueueState<C> {
     pub(crate) fn describe(&mut self, id: GroupId, now: Instant) -> Option<SubscriptionInfo> {
         let unread = self.groups.get_mut(&id)?.seek(&self.log);
         let group = self.groups.get(&id)?;
-        let (owner, unsettled) = (group.owner.as_ref()?, self.unsettled(group));
+        let owner = group.owner.as_ref()?;
+        let unsettled = self.unsettled(group);
         let waiting = group.ready.first().copied().or(unread);
         let remaining = self.limits.expiry.saturating_sub(owner.absent);
         Some(SubscriptionInfo {

@@ -109,7 +109,9 @@ impl Fixture {
 
     /// Offers a numbered message, and returns whether it was added.
     fn offer_numbered(&mut self, owner: u8, name: &str, number: u64) -> bool {
-        let (key, name, before) = (key(owner), name.to_owned(), self.state.size());
+        let key = key(owner);
+        let name = name.to_owned();
+        let before = self.state.size();
         let message = Message {
             sequence: Some(ProducerSequence { key, name, number }),
             ..Message::new("a", "x")

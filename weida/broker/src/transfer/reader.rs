@@ -186,7 +186,8 @@ impl Payload {
         now: Instant,
         context: T,
     ) -> ReceivedTransfer<C::Message, T> {
-        let (meta, bytes) = (self.transfer.meta(), self.len() as u64);
+        let meta = self.transfer.meta();
+        let bytes = self.len() as u64;
         let mut message = C::decode(meta, now);
         let result = result.and_then(|()| {
             let bytes = match self.joined.is_empty() {

@@ -138,7 +138,8 @@ fn parses_local_authorities() {
         panic!()
     };
     assert_eq!(addr.os_path(), r"\\.\pipe\a%20b");
-    let (fits, over) = ("b".repeat(256), "b".repeat(257));
+    let fits = "b".repeat(256);
+    let over = "b".repeat(257);
     for scheme in [SCHEME_INPROC, SCHEME_PIPE] {
         assert!(Address::parse(&format!("{scheme}://{fits}/p")).is_ok());
         assert!(is_rejected(&format!("{scheme}://{over}/p")));

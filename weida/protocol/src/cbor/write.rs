@@ -99,7 +99,8 @@ mod tests {
                 Header::Text(Some(len)),
                 Header::Map(Some(len)),
             ] {
-                let (mut actual, mut expected) = (Vec::new(), Vec::new());
+                let mut actual = Vec::new();
+                let mut expected = Vec::new();
                 Writer::new(&mut actual).push(header);
                 let Ok(()) = Encoder::from(BufMutWriter(&mut expected)).push(header);
                 assert_eq!(actual, expected, "{header:?}");

@@ -47,8 +47,11 @@ impl<'a> CreditHeader<'a> {
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
-        let (mut endpoint, mut pattern, mut limit) = (None, None, None);
-        let (mut instance, mut is_standby) = (None, false);
+        let mut endpoint = None;
+        let mut pattern = None;
+        let mut limit = None;
+        let mut instance = None;
+        let mut is_standby = false;
         while let Some(key) = reader.key(&mut keys)? {
             // Another application may use these keys differently, so no value is an error.
             let extension = || read_value(&mut { reader }, key);

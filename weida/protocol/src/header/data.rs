@@ -231,7 +231,8 @@ fn canonical_levels(levels: &[CursorLevel]) -> std::borrow::Cow<'_, [CursorLevel
 
 fn check_report(levels: &[CursorLevel]) -> Result<(), EncodeError> {
     if levels.len() > caps::MAX_REPORT_LEVELS {
-        let (got, max) = (levels.len(), caps::MAX_REPORT_LEVELS);
+        let got = levels.len();
+        let max = caps::MAX_REPORT_LEVELS;
         return Err(EncodeError::TooMany {
             field: "report levels",
             got,

@@ -40,7 +40,8 @@ impl<'a> ErrorHeader<'a> {
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
-        let (mut code, mut message) = (None, None);
+        let mut code = None;
+        let mut message = None;
         while let Some(key) = reader.key(&mut keys)? {
             match key {
                 0 => code = Some(reader.uint(key)?),

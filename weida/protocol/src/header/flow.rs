@@ -46,7 +46,9 @@ impl<'a> FlowHeader<'a> {
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
-        let (mut endpoint, mut flow, mut optional) = (None, None, Self::new("", 0));
+        let mut endpoint = None;
+        let mut flow = None;
+        let mut optional = Self::new("", 0);
         while let Some(key) = reader.key(&mut keys)? {
             match key {
                 0 => endpoint = Some(reader.text(key, caps::MAX_ENDPOINT_BYTES)?),

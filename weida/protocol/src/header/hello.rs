@@ -50,9 +50,13 @@ impl Hello {
     pub fn decode(header: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
-        let (mut versions, mut max_header_bytes, mut max_transfers) = (None, None, None);
-        let (mut capabilities, mut required_capabilities) = (None, None);
-        let (mut offered, mut required) = (GuaranteeSet::CORE, GuaranteeSet::CORE);
+        let mut versions = None;
+        let mut max_header_bytes = None;
+        let mut max_transfers = None;
+        let mut capabilities = None;
+        let mut required_capabilities = None;
+        let mut offered = GuaranteeSet::CORE;
+        let mut required = GuaranteeSet::CORE;
         while let Some(key) = reader.key(&mut keys)? {
             match key {
                 0 => versions = Some(reader.uints(key, caps::MAX_LIST_ITEMS)?),
@@ -91,7 +95,8 @@ impl FrameHeader for Hello {
         ];
         for (field, list) in lists {
             if list.len() > caps::MAX_LIST_ITEMS {
-                let (got, max) = (list.len(), caps::MAX_LIST_ITEMS);
+                let got = list.len();
+                let max = caps::MAX_LIST_ITEMS;
                 return Err(EncodeError::TooMany { field, got, max });
             }
         }

@@ -49,7 +49,10 @@ impl<'a> SubscriptionHeader<'a> {
     pub fn decode(header: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(header);
         let mut keys = reader.header_map()?;
-        let (mut endpoint, mut pattern, mut max_age_ms, mut max_layer) = (None, None, None, None);
+        let mut endpoint = None;
+        let mut pattern = None;
+        let mut max_age_ms = None;
+        let mut max_layer = None;
         let mut tag = None;
         while let Some(key) = reader.key(&mut keys)? {
             if key == TAG {

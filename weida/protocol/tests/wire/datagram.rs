@@ -14,7 +14,8 @@ fn records_decode_across_read_boundaries() {
         encode_datagram_record(record, &mut stream).unwrap();
     }
     for step in [1, 2, 65, stream.len()] {
-        let (mut records, mut received) = (DatagramRecords::default(), Vec::new());
+        let mut records = DatagramRecords::default();
+        let mut received = Vec::new();
         for part in stream.chunks(step) {
             records.feed(part);
             while let Some(record) = records.take().unwrap() {

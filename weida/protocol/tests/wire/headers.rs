@@ -150,7 +150,8 @@ fn frame_sizes_with_and_without_producer() {
 
 #[test]
 fn subscribe_requires_bounded_path_and_filter() {
-    let (path, filter) = ("p".repeat(512), "f".repeat(256));
+    let path = "p".repeat(512);
+    let filter = "f".repeat(256);
     let largest = SubscriptionHeader::new(&path, &filter);
     let bytes = frame(FrameKind::Subscribe, &largest);
     assert_eq!(SubscriptionHeader::decode(&bytes[4..]), Ok(largest));

@@ -76,7 +76,8 @@ fn replay(name: &str, target: fn(&[u8])) {
     let mut rng = SplitMix64(0x7765_6964_6100);
     let mutated: Vec<_> = (0..MUTATIONS)
         .map(|_| {
-            let (seed, other) = (rng.below(seeds.len()), rng.below(seeds.len()));
+            let seed = rng.below(seeds.len());
+            let other = rng.below(seeds.len());
             mutate(&seeds[seed], &seeds[other], &mut rng)
         })
         .collect();

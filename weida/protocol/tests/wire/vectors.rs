@@ -41,7 +41,8 @@ pub(crate) fn all_rows(file: &'static str) -> impl Iterator<Item = (&'static str
         .filter(|line| !line.starts_with('#') && !line.is_empty())
         .map(|line| {
             let mut columns = line.split(" ; ");
-            let (id, decoder) = (columns.next().unwrap(), columns.next().unwrap());
+            let id = columns.next().unwrap();
+            let decoder = columns.next().unwrap();
             (
                 id,
                 Vector {

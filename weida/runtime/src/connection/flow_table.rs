@@ -251,7 +251,8 @@ mod tests {
     /// Early datagrams are kept within the size and time limits, and only for their own flow.
     #[test]
     fn early_datagrams_are_delivered_when_the_flow_registers() {
-        let (flows, start) = (flows(), Instant::now());
+        let flows = flows();
+        let start = Instant::now();
         for datagram in [b"\x01a", b"\x02b", b"\x01c", b"\x01d"] {
             flows.route(datagram, start);
         }
@@ -272,7 +273,8 @@ mod tests {
 
     #[test]
     fn datagram_with_a_truncated_id_is_discarded() {
-        let (flows, now) = (flows(), Instant::now());
+        let flows = flows();
+        let now = Instant::now();
         for datagram in [&b""[..], b"\x40", b"\xC0\x00"] {
             flows.route(datagram, now);
         }
@@ -281,7 +283,8 @@ mod tests {
 
     #[test]
     fn flow_id_is_reusable_after_the_flow_ends() {
-        let (flows, now) = (flows(), Instant::now());
+        let flows = flows();
+        let now = Instant::now();
         drop(flows.register(7, Arc::default(), now).unwrap());
         assert_eq!(
             flows.register(7, Arc::default(), now).err(),
@@ -305,7 +308,8 @@ mod tests {
 
     #[test]
     fn datagrams_for_an_unknown_flow_are_bounded() {
-        let (flows, now) = (flows(), Instant::now());
+        let flows = flows();
+        let now = Instant::now();
         for _ in 0..10_000 {
             flows.route(b"\x05", now);
         }

@@ -180,7 +180,8 @@ impl Reporter {
             flush = self.stream.poll_flush(&mut cx, &self.connection);
         }
         if matches!(flush, Poll::Ready(Ok(()))) {
-            let (bytes, interval) = (self.bytes, self.interval);
+            let bytes = self.bytes;
+            let interval = self.interval;
             self.push_records(now, |entry| entry.is_due(now, bytes, interval));
             flush = self.stream.poll_flush(&mut cx, &self.connection);
         }

@@ -63,7 +63,9 @@ fn encoded(records: &[(CursorLevel, u64)]) -> Vec<u8> {
 #[test]
 fn unrequested_levels_are_ignored() {
     let bytes = encoded(&[(stage(16), 5), (ACCEPTED, 6), (stage(u64::MAX >> 2), 7)]);
-    let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+    let mut set = CursorSet::default();
+    let mut partial = Vec::new();
+    let mut changed = false;
     apply(&bytes, &mut partial, &[ACCEPTED], &mut set, &mut changed).unwrap();
     assert!(changed);
     assert_eq!(set.iter().collect::<Vec<_>>(), [(ACCEPTED, 6)]);
@@ -73,7 +75,9 @@ fn unrequested_levels_are_ignored() {
 #[test]
 fn reserved_levels_are_violations() {
     for level in 6..=15 {
-        let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+        let mut set = CursorSet::default();
+        let mut partial = Vec::new();
+        let mut changed = false;
         let found = apply(
             &[2, 3, level],
             &mut partial,

@@ -345,7 +345,8 @@ mod tests {
             let polled = polled.map(|opened| matches!(opened, Poll::Ready('?')));
             polled.filter(|is_exchange| *is_exchange).count()
         };
-        let (push, request) = (Poll::Ready('!'), Poll::Ready('?'));
+        let push = Poll::Ready('!');
+        let request = Poll::Ready('?');
         assert_eq!(batch(push, request), 1);
         assert_eq!(batch(push, Poll::Pending), 0);
         assert_eq!(batch(Poll::Pending, request), BATCH as usize);

@@ -26,7 +26,8 @@ pub(super) fn handle_data(
         Ok(handler) => (handler, None),
         Err(code) => (None, connection.shares_capability().then_some(code)),
     };
-    let (is_unix, position) = (stream.is_unix, stream.position);
+    let is_unix = stream.is_unix;
+    let position = stream.position;
     let reply = reply_half(stream.reply, is_unix, handler.as_ref());
     let meta = IncomingMeta::from_header(header, connection);
     let transfer = IncomingTransfer::new(Connection::clone(connection), stream.recv, rest, meta);

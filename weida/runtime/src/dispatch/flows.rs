@@ -46,7 +46,8 @@ pub(super) fn handle_stream(
     }
     // The sender may reuse an ID after finishing its flow, and the new stream can overtake that
     // FIN.
-    let (task_connection, header) = (connection.clone(), header.clone());
+    let task_connection = connection.clone();
+    let header = header.clone();
     connection.deliver_later(async move {
         let (Some(flows), Ok(header)) = (task_connection.flows(), FlowHeader::decode(&header))
         else {

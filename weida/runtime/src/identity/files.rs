@@ -61,7 +61,8 @@ impl FilesWatch {
         dir: PathBuf,
         options: FilesOptions,
     ) -> Result<(Self, Identity, LoadedIdentity)> {
-        let (cert, key) = (dir.join(CERT_FILE), dir.join(KEY_FILE));
+        let cert = dir.join(CERT_FILE);
+        let key = dir.join(KEY_FILE);
         match (cert.exists(), key.exists()) {
             (true, true) => {}
             (false, false) => bootstrap(&dir, options.names)?,

@@ -37,7 +37,8 @@ fn pem_round_trips_keep_the_fingerprint() {
     let fingerprint = identity.fingerprint().unwrap();
     let pem = identity.to_pem().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (both, cert) = (dir.path().join("both.pem"), dir.path().join("cert.pem"));
+    let both = dir.path().join("both.pem");
+    let cert = dir.path().join("cert.pem");
     fs::write(&both, &pem).unwrap();
     fs::write(&cert, identity.certificate_pem().unwrap()).unwrap();
     for same in [
@@ -53,7 +54,8 @@ fn pem_round_trips_keep_the_fingerprint() {
 
 #[test]
 fn mismatched_or_missing_material_is_rejected() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
     assert!(IdentitySource::from_identity(alice.clone()).is_ok());
     let alice_pem = alice.to_pem().unwrap();
     for bad in [
@@ -140,7 +142,8 @@ fn pool_keys_compare_fixed_sources_by_content_and_others_by_identity() {
 fn weak_handles_do_not_keep_sources_alive() {
     let identity = IdentitySource::ephemeral(["localhost"]).unwrap();
     let trust = TrustSource::external(Trust::by_address());
-    let (weak_identity, weak_trust) = (identity.downgrade(), trust.downgrade());
+    let weak_identity = identity.downgrade();
+    let weak_trust = trust.downgrade();
     assert!(weak_identity.upgrade().is_some() && weak_trust.upgrade().is_some());
     drop((identity, trust));
     assert!(weak_identity.upgrade().is_none() && weak_trust.upgrade().is_none());
@@ -206,8 +209,10 @@ fn empty_directory_gets_a_persistent_identity() {
 #[tokio::test(start_paused = true)]
 async fn files_are_checked_on_use_once_per_interval() {
     let dir = tempfile::tempdir().unwrap();
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
-    let (from, to) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
+    let from = alice.fingerprint().unwrap();
+    let to = bob.fingerprint().unwrap();
     write(dir.path(), &alice);
     let source = file_source(dir.path());
     let mut events = source.events();
@@ -235,7 +240,8 @@ async fn files_are_checked_on_use_once_per_interval() {
 #[tokio::test(start_paused = true)]
 async fn failed_reload_keeps_the_current_identity() {
     let dir = tempfile::tempdir().unwrap();
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
     write(dir.path(), &alice);
     let source = file_source(dir.path());
     let mut events = source.events();

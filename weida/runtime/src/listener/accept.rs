@@ -69,10 +69,8 @@ impl BindingInner {
                 .saturating_mul(2)
                 .saturating_add(config.max_handshakes),
         };
-        let (source, now) = (
-            Source::of(incoming.remote_address().ip()),
-            self.shared.exec.now(),
-        );
+        let source = Source::of(incoming.remote_address().ip());
+        let now = self.shared.exec.now();
         let permit = self.limiter.admit_connection(max_connections);
         let admitted = permit.and_then(|permit| {
             if is_churning && !self.limiter.admit_slowly(source, now) {
@@ -204,7 +202,8 @@ async fn serve(
         .start(Link::Quic(quic), auth, table, hello);
     let id = connection.id();
     if let (Some(access), Some(registry)) = (connection.access(), binding.table.registry()) {
-        let (counted, listed) = (Arc::downgrade(registry), Arc::downgrade(registry));
+        let counted = Arc::downgrade(registry);
+        let listed = Arc::downgrade(registry);
         access.read_subscriptions_with(
             Box::new(move || counted.upgrade().map_or(0, |all| all.filters_of(id))),
             Box::new(move || listed.upgrade().map_or_else(Vec::new, |all| all.list(id))),

@@ -74,7 +74,8 @@ impl Binding {
         let taken_over = CancellationToken::new();
         if origin == SocketOrigin::Inherited {
             suppress_resets.set(true);
-            let (suppress_resets, exec) = (Arc::clone(&suppress_resets), shared.exec.clone());
+            let suppress_resets = Arc::clone(&suppress_resets);
+            let exec = shared.exec.clone();
             let takeover = taken_over.clone();
             shared.tasks.spawn(async move {
                 if exec

@@ -46,7 +46,8 @@ impl Binding {
             .os()
             .expect("a simulated network has no socket to hand over");
         let shared = self.shared();
-        let (exec, limit) = (&shared.exec, shared.config.shutdown_timeout);
+        let exec = &shared.exec;
+        let limit = shared.config.shutdown_timeout;
         binding.stop_accepting();
         // New clients wait in the kernel's buffer or retransmit their Initial packet.
         exec.timeout(HANDSHAKE_GRACE.min(limit), binding.handshakes_done())

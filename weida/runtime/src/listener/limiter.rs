@@ -242,7 +242,8 @@ mod tests {
 
     #[test]
     fn flooding_address_loses_its_handshakes_to_another_at_once() {
-        let (limiter, now) = (Arc::<ConnectionLimiter>::default(), Instant::now());
+        let limiter = Arc::<ConnectionLimiter>::default();
+        let now = Instant::now();
         let admit = |address| limiter.admit_handshake(4, source(address), now);
         let bystander = admit("192.0.2.1").unwrap();
         let flood = ["2001:db8::1", "2001:db8::2", "2001:db8::3"].map(|from| admit(from).unwrap());
@@ -253,7 +254,8 @@ mod tests {
 
     #[test]
     fn slow_admission_is_counted_per_address_and_second() {
-        let (limiter, now) = (ConnectionLimiter::default(), Instant::now());
+        let limiter = ConnectionLimiter::default();
+        let now = Instant::now();
         let admitted = (0..100).filter(|_| limiter.admit_slowly(source("192.0.2.1"), now));
         assert_eq!(admitted.count(), SLOW_RATE as usize);
         assert!(limiter.admit_slowly(source("192.0.2.2"), now));
@@ -274,7 +276,8 @@ mod tests {
 
     #[test]
     fn oldest_handshake_is_evicted_after_the_minimum_age() {
-        let (limiter, start) = (Arc::<ConnectionLimiter>::default(), Instant::now());
+        let limiter = Arc::<ConnectionLimiter>::default();
+        let start = Instant::now();
         let later = start + MIN_EVICTION_AGE / 2;
         let first = limiter.admit_handshake(2, source("::1"), start).unwrap();
         let second = limiter.admit_handshake(2, source("::1"), later).unwrap();

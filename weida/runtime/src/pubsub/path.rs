@@ -476,7 +476,8 @@ pub(super) fn call_hook(
     path: &str,
     filter: &str,
 ) -> AdmissionDecision {
-    let (peer, chain) = (connection.peer(), connection.chain());
+    let peer = connection.peer();
+    let chain = connection.chain();
     let request = SubscriptionRequest {
         peer: peer.as_ref(),
         peer_chain: chain.as_ref(),

@@ -135,7 +135,8 @@ impl SegmentCopy {
         }
         state.layer(layer).open();
         drop(state);
-        let (copy, head) = (Arc::clone(self), head.bytes.clone());
+        let copy = Arc::clone(self);
+        let head = head.bytes.clone();
         let task = async move { copy.run(layer, head, reserved).await };
         self.params.connection.shared().tasks.spawn(task);
         Ok(())
@@ -230,7 +231,9 @@ impl SegmentCopy {
             return;
         }
         state.lowest_cut_layer = from;
-        let (mut released, mut finished, mut lost) = (0, 0, false);
+        let mut released = 0;
+        let mut finished = 0;
+        let mut lost = false;
         let mut wakers = Vec::new();
         for layer in state.layers.iter_mut().skip(usize::from(from)) {
             lost |= layer.phase.is_in_flight();
@@ -420,7 +423,8 @@ mod tests {
         let order: Vec<i32> = (0..LAYERS).map(|layer| priority(layer, 7)).collect();
         assert_eq!((order[0], order[14], order[15]), (983_047, 65_543, 7));
         for layer in 0..LAYERS - 1 {
-            let (lowest, highest) = (priority(layer, i16::MIN), priority(layer + 1, i16::MAX));
+            let lowest = priority(layer, i16::MIN);
+            let highest = priority(layer + 1, i16::MAX);
             assert!(
                 lowest > highest,
                 "topic priority must not override layer order"

@@ -201,7 +201,8 @@ impl DishInbox {
             connection.shared().count_stray_datagrams(1);
             return None;
         };
-        let (path, topic) = (&entry.flow.info().endpoint, &entry.topic);
+        let path = &entry.flow.info().endpoint;
+        let topic = &entry.topic;
         if !connection
             .latest_segments()
             .accept(path, Some(topic), segment, 0)

@@ -137,14 +137,16 @@ mod tests {
 
     #[test]
     fn segment_numbers_increase_per_topic() {
-        let (mut topics, sender) = (TopicTable::new(2), SenderId::next());
+        let mut topics = TopicTable::new(2);
+        let sender = SenderId::next();
         let mut next = |topic: &str| topics.get_or_insert(topic).unwrap().next_segment(sender);
         assert_eq!([next("a"), next("a"), next("b"), next("a")], [0, 1, 0, 2]);
     }
 
     #[test]
     fn evicted_topic_resumes_with_a_higher_number() {
-        let (mut topics, sender) = (TopicTable::new(2), SenderId::next());
+        let mut topics = TopicTable::new(2);
+        let sender = SenderId::next();
         let mut next = |topic: &str| topics.get_or_insert(topic).unwrap().next_segment(sender);
         let numbers = ["a", "a", "b", "c", "a", "b"].map(&mut next);
         assert_eq!(numbers, [0, 1, 0, 2, 2, 3]);

@@ -55,7 +55,8 @@ impl TrustCheck {
 
     /// Returns whether the current trust accepts the peer of `quic` at this time.
     pub(crate) fn is_trusted(&self, quic: &quinn::Connection) -> bool {
-        let (version, now) = (self.source.snapshot().version, UnixTime::now());
+        let version = self.source.snapshot().version;
+        let now = UnixTime::now();
         let mut verified = self.verified.lock();
         if verified.is_some_and(|(known, until)| known == version && now < until) {
             return true;

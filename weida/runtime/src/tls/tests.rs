@@ -143,7 +143,8 @@ impl Authority {
 
 #[tokio::test]
 async fn each_side_sees_the_others_key() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
     let tls = ServerTls::new(alice.clone()).require_client(Trust::pin(bob.fingerprint().unwrap()));
     let server = Server::bind(&tls).unwrap();
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap())).with_identity(bob.clone());
@@ -252,8 +253,10 @@ async fn client_rejects_a_certificate_without_its_private_key() {
 
 #[tokio::test]
 async fn key_rotation_affects_only_new_connections() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
-    let (alice_key, bob_key) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
+    let alice_key = alice.fingerprint().unwrap();
+    let bob_key = bob.fingerprint().unwrap();
     let source = IdentitySource::external(alice).unwrap();
     let server = Server::bind(&source.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice_key).and_pin(bob_key));
@@ -280,7 +283,8 @@ async fn ca_verified_peer_is_identified_by_its_own_key() {
 
 #[tokio::test]
 async fn revoked_client_cannot_resume_a_session() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
     let trust = TrustSource::external(Trust::pin(bob.fingerprint().unwrap()));
     let tls = ServerTls::new(alice.clone()).require_client(trust.clone());
     let server = Server::bind(&tls).unwrap();
@@ -295,7 +299,8 @@ async fn revoked_client_cannot_resume_a_session() {
     };
     let accept = async || server.endpoint.accept().await.unwrap().await;
     let (client, accepted) = tokio::join!(connecting().unwrap(), accept());
-    let (client, _accepted) = (client.unwrap(), accepted.unwrap());
+    let client = client.unwrap();
+    let _accepted = accepted.unwrap();
     assert!(client.peer_identity().is_some());
 
     trust.update(Trust::pin(Fingerprint::from_bytes([0; 32])));
@@ -313,8 +318,10 @@ async fn revoked_client_cannot_resume_a_session() {
 
 #[tokio::test]
 async fn reconnect_rejects_a_different_key_even_if_trusted() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
-    let (alice_key, bob_key) = (alice.fingerprint().unwrap(), bob.fingerprint().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
+    let alice_key = alice.fingerprint().unwrap();
+    let bob_key = bob.fingerprint().unwrap();
     let source = IdentitySource::external(alice).unwrap();
     let server = Server::bind(&source.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice_key).and_pin(bob_key));
@@ -326,7 +333,8 @@ async fn reconnect_rejects_a_different_key_even_if_trusted() {
 
     let mut events = source.events();
     source.update(bob).unwrap();
-    let (from, to) = (alice_key, bob_key);
+    let from = alice_key;
+    let to = bob_key;
     assert_eq!(
         events.recv().await,
         Some(crate::IdentityEvent::KeyChanged { from, to })
@@ -342,10 +350,8 @@ async fn reconnect_rejects_a_different_key_even_if_trusted() {
 async fn renewed_certificate_keeps_the_fingerprint() {
     let ca = Authority::new();
     let key_pair = KeyPair::generate().unwrap();
-    let (old, new) = (
-        ca.sign(&key_pair, &["a.example"]),
-        ca.sign(&key_pair, &["b.example"]),
-    );
+    let old = ca.sign(&key_pair, &["a.example"]);
+    let new = ca.sign(&key_pair, &["b.example"]);
     assert_ne!(
         old.certificate_pem().unwrap(),
         new.certificate_pem().unwrap()
@@ -378,7 +384,9 @@ async fn renewed_certificate_keeps_the_fingerprint() {
 async fn server_must_be_pinned_or_certified_for_the_host() {
     let ca = Authority::new();
     let sign = |name| ca.sign(&KeyPair::generate().unwrap(), &[name]);
-    let (right, wrong, ip) = (sign("localhost"), sign("elsewhere"), sign("127.0.0.1"));
+    let right = sign("localhost");
+    let wrong = sign("elsewhere");
+    let ip = sign("127.0.0.1");
     let self_signed = Identity::generate_for(["localhost"]).unwrap();
     let self_anchor = Trust::anchor(self_signed.certificate_pem().unwrap());
     let pin = |identity: &Identity| Trust::pin(identity.fingerprint().unwrap());
@@ -659,7 +667,8 @@ async fn only_dns_names_are_sent_as_sni() {
 
 #[tokio::test]
 async fn unloadable_trust_update_rejects_all_clients() {
-    let (alice, bob) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let alice = Identity::generate().unwrap();
+    let bob = Identity::generate().unwrap();
     let trust = TrustSource::external(Trust::pin(bob.fingerprint().unwrap()));
     let tls = ServerTls::new(alice.clone()).require_client(trust.clone());
     let server = Server::bind(&tls).unwrap();

@@ -357,7 +357,8 @@ mod tests {
     #[test]
     fn unsupported_signature_is_explained_with_the_key_to_pin() {
         let chain = CertificateDer::pem_slice_iter(include_bytes!("p521-sha512.pem"));
-        let (chain, mut roots) = (Vec::from_iter(chain.flatten()), RootCertStore::empty());
+        let chain = Vec::from_iter(chain.flatten());
+        let mut roots = RootCertStore::empty();
         roots.add(chain[1].clone()).unwrap();
         let anchors =
             WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(provider()));

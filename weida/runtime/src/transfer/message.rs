@@ -165,7 +165,8 @@ impl Acker {
     }
 
     fn confirmed(mut self, outcome: Outcome) -> impl Future<Output = Result<()>> + Send + use<> {
-        let (is_requested, (sender, written)) = (self.reporter.is_some(), oneshot::channel());
+        let is_requested = self.reporter.is_some();
+        let (sender, written) = oneshot::channel();
         self.finish(outcome, Some(sender));
         async move {
             if !is_requested {

@@ -20,15 +20,14 @@ impl Relay {
         let back = UdpSocket::bind(super::loopback()).await.unwrap();
         back.connect(server).await.unwrap();
         let addr = front.local_addr().unwrap();
-        let (to_server, to_client) = (
-            Arc::new(AtomicBool::new(true)),
-            Arc::new(AtomicBool::new(true)),
-        );
+        let to_server = Arc::new(AtomicBool::new(true));
+        let to_client = Arc::new(AtomicBool::new(true));
         let mut task = JoinSet::new();
         let forwarding = (Arc::clone(&to_server), Arc::clone(&to_client));
         task.spawn(async move {
             let mut client = None;
-            let (mut client_buf, mut server_buf) = (vec![0; 65_536], vec![0; 65_536]);
+            let mut client_buf = vec![0; 65_536];
+            let mut server_buf = vec![0; 65_536];
             loop {
                 tokio::select! {
                     result = front.recv_from(&mut client_buf) => {

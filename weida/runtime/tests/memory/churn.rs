@@ -81,7 +81,8 @@ async fn start_server(config: RuntimeConfig) -> (Server, JoinSet<()>) {
 async fn run_round(server: &Server, runtime: impl Fn() -> Runtime) {
     let mut dials = JoinSet::new();
     for _ in 0..CONNECTIONS_PER_ROUND {
-        let (runtime, url) = (runtime(), server.url("/jobs"));
+        let runtime = runtime();
+        let url = server.url("/jobs");
         dials.spawn(async move {
             // A distinct identity prevents connection reuse.
             let tls = ClientTls::new(Trust::by_address());

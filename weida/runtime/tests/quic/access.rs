@@ -30,10 +30,8 @@ impl AccessPolicy for ManualPolicy {
 }
 
 async fn start(config: RuntimeConfig) -> (Server, Arc<ManualPolicy>) {
-    let (mut server, policy) = (
-        Server::with_config(config).await,
-        Arc::<ManualPolicy>::default(),
-    );
+    let mut server = Server::with_config(config).await;
+    let policy = Arc::<ManualPolicy>::default();
     let listener = server.listener.clone().with_access_policy(policy.clone());
     server.binding = listener
         .bind_quic(loopback(), server.identity.clone())

@@ -109,7 +109,8 @@ async fn only_identical_tls_configs_share_a_connection() {
     let pinned = || Trust::pin(server.fingerprint);
     let identity = Identity::generate().unwrap();
     let addr = server.binding.local_addr();
-    let (plain, named) = (format!("weida://{addr}/x"), server.url("/x"));
+    let plain = format!("weida://{addr}/x");
+    let named = server.url("/x");
     let peers = [
         (runtime.peer(pinned()), &plain),
         (runtime.peer(pinned()), &plain),
@@ -159,7 +160,8 @@ async fn concurrent_connects_share_one_connection() {
 /// the open ones.
 #[tokio::test]
 async fn different_key_for_the_same_authority_is_rejected() {
-    let (one, two) = (Server::start().await, Server::start().await);
+    let one = Server::start().await;
+    let two = Server::start().await;
     // Simulates a load balancer: the name resolves to a different server each time.
     #[derive(Debug)]
     struct Balancer(std::sync::Mutex<Vec<SocketAddr>>);
@@ -409,12 +411,14 @@ async fn disconnect_closes_all_connections_of_one_key() {
             mtls_binding.local_addr()
         )
     };
-    let (one, two) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let one = Identity::generate().unwrap();
+    let two = Identity::generate().unwrap();
     let runtime = client();
     let peer_with_identity = |identity: &Identity| {
         runtime.peer(ClientTls::new(Trust::by_address()).with_identity(identity.clone()))
     };
-    let (a, b) = (peer_with_identity(&one), peer_with_identity(&two));
+    let a = peer_with_identity(&one);
+    let b = peer_with_identity(&two);
     with_timeout(a.connect(&url("/a"))).await.unwrap();
     with_timeout(a.connect(&url("/b"))).await.unwrap();
     with_timeout(b.connect(&url("/a"))).await.unwrap();
@@ -544,7 +548,8 @@ async fn rotated_identity_or_trust_prevents_connection_reuse() {
         .await;
     let addr = binding.unwrap().local_addr();
     let puller = server.listener.puller("/x").unwrap();
-    let (one, two) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let one = Identity::generate().unwrap();
+    let two = Identity::generate().unwrap();
     let keys = [&one, &two].map(|identity| identity.fingerprint().unwrap());
     let identity = IdentitySource::external(one).unwrap();
     let trust = TrustSource::external(Trust::pin(server.fingerprint));

@@ -22,7 +22,8 @@ fn config() -> RuntimeConfig {
 
 /// Stops the server and returns a function that restarts it with the same key and port.
 async fn stop(server: Server) -> impl AsyncFn() -> Server {
-    let (identity, addr) = (server.identity.clone(), server.binding.local_addr());
+    let identity = server.identity.clone();
+    let addr = server.binding.local_addr();
     with_timeout(server.runtime.shutdown()).await;
     async move || Server::bind(RuntimeConfig::default(), identity.clone(), addr).await
 }
@@ -93,7 +94,8 @@ const MESSAGE_COUNT: u8 = 50;
 /// Returns a pusher that has just reconnected and is slowly flushing its outbox.
 async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
     let server = Server::start().await;
-    let (identity, addr) = (server.identity.clone(), server.binding.local_addr());
+    let identity = server.identity.clone();
+    let addr = server.binding.local_addr();
     let runtime = Runtime::new(config()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&server.url("/x")))

@@ -40,11 +40,10 @@ async fn pushed_body_arrives_once_with_its_metadata() {
 
 #[tokio::test]
 async fn pushes_are_distributed_round_robin() {
-    let (one, two) = (Server::start().await, Server::start().await);
-    let (a, b) = (
-        one.listener.puller("/jobs").unwrap(),
-        two.listener.puller("/jobs").unwrap(),
-    );
+    let one = Server::start().await;
+    let two = Server::start().await;
+    let a = one.listener.puller("/jobs").unwrap();
+    let b = two.listener.puller("/jobs").unwrap();
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&one.url("/jobs")))

@@ -172,10 +172,8 @@ async fn reconnect_rejects_a_changed_key() {
     let mut host = RestartableServer::start().await;
     let runtime = Runtime::new(fast_reconnect()).unwrap();
     // Both keys are trusted, but a reconnect requires the original one.
-    let (one, two) = (
-        Identity::generate_for(["localhost"]).unwrap(),
-        Identity::generate_for(["localhost"]).unwrap(),
-    );
+    let one = Identity::generate_for(["localhost"]).unwrap();
+    let two = Identity::generate_for(["localhost"]).unwrap();
     host.stop().await;
     host.start_as(one.clone()).await;
     let trust = Trust::pin(one.fingerprint().unwrap()).and_pin(two.fingerprint().unwrap());

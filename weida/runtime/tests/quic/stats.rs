@@ -21,7 +21,8 @@ async fn totals_include_closed_connections() {
         100_000
     );
 
-    let (out, accepted) = (dialer.transport_totals(), server.runtime.transport_totals());
+    let out = dialer.transport_totals();
+    let accepted = server.runtime.transport_totals();
     assert_eq!((out.dialed.connections, out.accepted.connections), (1, 0));
     assert_eq!(
         (accepted.dialed.connections, accepted.accepted.connections),

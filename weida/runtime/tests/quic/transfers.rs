@@ -418,7 +418,8 @@ async fn complete_transfers_survive_a_connection_loss() {
     relay.partition();
     // The server's side of the connection times out.
     eventually(|| server.binding.connection_count() == 0).await;
-    let (mut complete, mut failed) = (0, 0);
+    let mut complete = 0;
+    let mut failed = 0;
     for _ in 0..13 {
         let incoming = with_timeout(puller.recv()).await.unwrap();
         match with_timeout(incoming.collect(1 << 20)).await {
@@ -469,10 +470,8 @@ async fn higher_priority_is_sent_first() {
         transfer.finish().unwrap();
     }
     relay.heal();
-    let (one, two) = (
-        with_timeout(puller.recv()).await.unwrap(),
-        with_timeout(puller.recv()).await.unwrap(),
-    );
+    let one = with_timeout(puller.recv()).await.unwrap();
+    let two = with_timeout(puller.recv()).await.unwrap();
     let completion_time = async |transfer: weida::IncomingTransfer| {
         let topic = transfer.meta().topic.clone().unwrap();
         transfer.collect(1 << 20).await.unwrap();

@@ -34,10 +34,8 @@ async fn sequential_push_time(prompt_receipts: bool) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn prompt_receipts_avoid_the_ack_delay() {
-    let (prompt, default) = (
-        sequential_push_time(true).await,
-        sequential_push_time(false).await,
-    );
+    let prompt = sequential_push_time(true).await;
+    let default = sequential_push_time(false).await;
     assert!(prompt * 5 < default, "{prompt:?} and {default:?}");
 }
 

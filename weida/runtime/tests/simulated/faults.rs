@@ -186,7 +186,8 @@ async fn drain_during_a_partition_ends_at_its_deadline() {
     for _ in 0..5 {
         with_timeout(pusher.send(b"nowhere")).await.unwrap();
     }
-    let (started, limit) = (Instant::now(), Duration::from_secs(8));
+    let started = Instant::now();
+    let limit = Duration::from_secs(8);
     let drained = with_timeout(runtime.drain(limit)).await;
     assert_eq!((drained.delivered, drained.outstanding), (0, 5));
     let elapsed = started.elapsed();

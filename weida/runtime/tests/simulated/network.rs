@@ -127,7 +127,9 @@ async fn port_is_in_use_until_its_binding_closes() {
 #[test]
 fn only_the_socket_module_opens_udp() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let (mut dirs, mut files, mut binds) = (vec![root.clone()], 0, 0);
+    let mut dirs = vec![root.clone()];
+    let mut files = 0;
+    let mut binds = 0;
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -153,7 +155,8 @@ fn only_the_socket_module_opens_udp() {
                 "Socket::bind(",
             ];
             for pattern in banned {
-                let (socket, network) = ("socket.rs", "network/mod.rs");
+                let socket = "socket.rs";
+                let network = "network/mod.rs";
                 let allowed = match pattern {
                     "Type::DGRAM" => relative_path.ends_with(socket),
                     "Socket::bind(" => relative_path.ends_with(network),

@@ -206,7 +206,8 @@ async fn replacing_a_filter_at_the_limit_does_not_exceed_it() {
     eventually(|| publisher.filter_count() == MAX).await;
     fixture.net.set_link(unreliable_link());
     for n in MAX..200 {
-        let (old, new) = ((n - MAX).to_string(), n.to_string());
+        let old = (n - MAX).to_string();
+        let new = n.to_string();
         with_timeout(subscriber.unsubscribe(&old)).await.unwrap();
         with_timeout(subscriber.subscribe(&new)).await.unwrap();
     }

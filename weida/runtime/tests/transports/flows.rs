@@ -192,11 +192,10 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
     )
     .await;
     let cam = peer_of("/cam").await;
-    let (first, second) = (
-        open_flow(&cam, FlowMeta::default()).await,
-        open_flow(&cam, FlowMeta::default()).await,
-    );
-    let (a, b) = (accept_flow(&acceptor).await, accept_flow(&acceptor).await);
+    let first = open_flow(&cam, FlowMeta::default()).await;
+    let second = open_flow(&cam, FlowMeta::default()).await;
+    let a = accept_flow(&acceptor).await;
+    let b = accept_flow(&acceptor).await;
     let third = open_flow(&cam, FlowMeta::default()).await;
     assert_rejected(third, Error::LimitExceeded(None)).await;
     assert!(stays_pending(acceptor.accept()).await);

@@ -13,7 +13,8 @@ use crate::fixture::{trust, unique_bus_name};
 
 #[tokio::test]
 async fn bus_name_is_exclusive_until_unbound() {
-    let (one, two) = (client(), client());
+    let one = client();
+    let two = client();
     let bus = unique_bus_name();
     let binding = one.listener().bind_inproc(&bus).unwrap();
     let error = two.listener().bind_inproc(&bus).map(drop).unwrap_err();
@@ -220,7 +221,8 @@ async fn subscriber_churn_is_bounded_by_max_connections() {
         (1..=5).contains(&admitted),
         "{admitted} subscribers were admitted"
     );
-    let (mut subscribed, mut unsubscribed) = (Vec::new(), Vec::new());
+    let mut subscribed = Vec::new();
+    let mut unsubscribed = Vec::new();
     for _ in 0..2 * admitted {
         match with_timeout(acceptor.accept()).await.unwrap() {
             Incoming::Subscribed(consumer) => subscribed.push(consumer.id()),

@@ -111,7 +111,8 @@ async fn pair_is_bidirectional_after_the_first_message(transport: Transport) {
 
 async fn pair_has_exactly_one_peer(transport: Transport) {
     let fixture = Fixture::start(transport).await;
-    let (first_runtime, second_runtime) = (client(), client());
+    let first_runtime = client();
+    let second_runtime = client();
     let (bound, first) = connect_pair(&fixture, &first_runtime, "/pair").await;
     let url = fixture.url("/pair");
     // The client side connects only once.
@@ -339,7 +340,8 @@ async fn survey_yields_one_error_per_failed_respondent(transport: Transport) {
     drop(dropping);
     reply_with(oversized, &[7; 1000]).await;
     reply_with(good, b"yes").await;
-    let (mut replies, mut errors) = (Vec::new(), BTreeSet::new());
+    let mut replies = Vec::new();
+    let mut errors = BTreeSet::new();
     while let Some(reply) = with_timeout(run.next(100)).await {
         match reply {
             Ok(body) => replies.push(body),
@@ -493,11 +495,9 @@ async fn bus_reaches_every_member_except_the_sender(transport: Transport) {
 }
 
 async fn bus_does_not_relay(transport: Transport) {
-    let (a, b, c) = (
-        start_member(transport).await,
-        start_member(transport).await,
-        start_member(transport).await,
-    );
+    let a = start_member(transport).await;
+    let b = start_member(transport).await;
+    let c = start_member(transport).await;
     join(&a.1, &b.0).await;
     join(&b.1, &c.0).await;
     assert_eq!(with_timeout(a.1.send(b"a")).await.unwrap(), 1);

@@ -640,7 +640,8 @@ async fn client_can_send_segments_to_any_endpoint(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let puller = fixture.listener.puller("/cam").unwrap();
     let runtime = datagram_runtime();
-    let (peer, second) = (runtime.peer(trust()), runtime.peer(trust()));
+    let peer = runtime.peer(trust());
+    let second = runtime.peer(trust());
     let error = with_timeout(peer.segment("v", SegmentTerms::default())).await;
     assert!(matches!(error.unwrap_err(), Error::NotConnected));
     for peer in [&peer, &second] {

@@ -86,11 +86,15 @@ impl Connector {
             state: watch::Sender::new(ConnectionSnapshot::INITIAL),
             purpose,
         };
-        let (consuming, publishing) = (new_connection("reads"), new_connection("writes"));
-        let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session_ref());
+        let consuming = new_connection("reads");
+        let publishing = new_connection("writes");
+        let mut sources = Vec::new();
+        let mut sinks = Vec::new();
+        let origin = broker.session_ref();
         for source in config.sources {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
-            let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
+            let state = consuming.subscribe();
+            let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
             sources.push((source, positions));

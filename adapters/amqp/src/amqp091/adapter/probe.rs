@@ -23,7 +23,8 @@ impl ConnectorConfig {
         };
         let mut objects = Vec::new();
         for source in &self.sources {
-            let (route_name, topology) = (&source.route.name, &source.topology);
+            let route_name = &source.route.name;
+            let topology = &source.topology;
             let binding = topology.declared().and_then(|all| all.bindings.first());
             objects.extend(binding.map(|binding| {
                 (
@@ -35,7 +36,9 @@ impl ConnectorConfig {
             objects.push((route_name, topology, BrokerObject::Queue(&source.queue)));
         }
         for sink in &self.sinks {
-            let (route_name, topology, key) = (&sink.route.name, &sink.topology, &sink.route.topic);
+            let route_name = &sink.route.name;
+            let topology = &sink.topology;
+            let key = &sink.route.topic;
             if !sink.exchange.is_empty() {
                 objects.push((route_name, topology, BrokerObject::Exchange(&sink.exchange)));
                 let queue = topology.declared().and_then(|all| all.queues.first());

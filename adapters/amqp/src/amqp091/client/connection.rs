@@ -300,7 +300,8 @@ impl Channel {
     ) -> Result<(), ClientError> {
         let source = short_string(&binding.exchange)?;
         let key = short_string(&binding.routing_key)?;
-        let (queue, options) = (short_string(&binding.queue)?, QueueBindOptions::default());
+        let queue = short_string(&binding.queue)?;
+        let options = QueueBindOptions::default();
         let bound = self
             .inner
             .queue_bind(queue, source, key, options, table(arguments)?);
@@ -381,8 +382,10 @@ impl Channel {
         properties: Properties,
         payload: Bytes,
     ) -> PublisherConfirm {
-        let (channel, returns) = (Arc::clone(&self.inner), self.returns.clone());
-        let (writer, key) = (Arc::clone(&channel), routing_key.to_owned());
+        let channel = Arc::clone(&self.inner);
+        let returns = self.returns.clone();
+        let writer = Arc::clone(&channel);
+        let key = routing_key.to_owned();
         let id = Box::<str>::from(properties.id());
         let options = BasicPublishOptions {
             mandatory,
@@ -397,7 +400,8 @@ impl Channel {
         });
         // Boxed separately so that this large future is freed before the long wait for the confirm.
         let written = Box::pin(async move {
-            let ((exchange, key), properties) = (names?, to_properties(properties)?);
+            let (exchange, key) = names?;
+            let properties = to_properties(properties)?;
             let written = writer.basic_publish(exchange, key, options, &payload, properties);
             written.await.map_err(ClientError::from)
         });

@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn unencodable_property_is_reported_by_name() {
-        let (longest, long) = ("x".repeat(255), "x".repeat(256));
+        let longest = "x".repeat(255);
+        let long = "x".repeat(256);
         for (name, id, key) in [
             (&longest, &longest, None),
             (&long, &longest, Some(&*long)),

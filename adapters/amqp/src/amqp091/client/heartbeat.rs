@@ -81,10 +81,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_ends_a_stream_after_two_heartbeats() {
-        let (monitor, start) = (
-            HeartbeatMonitor::new(Duration::from_secs(10)),
-            Instant::now(),
-        );
+        let monitor = HeartbeatMonitor::new(Duration::from_secs(10));
+        let start = Instant::now();
         let reading = async {
             sleep(Duration::from_secs(19)).await;
             poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(())), cx))

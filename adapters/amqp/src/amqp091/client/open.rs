@@ -63,7 +63,8 @@ async fn handshake(
     login: Login,
     stream: weida_net::Stream,
 ) -> Result<Connection, Disconnect> {
-    let (frame_max, heartbeat) = (broker.amqp.frame_max.as_u32(), broker.amqp.heartbeat.get());
+    let frame_max = broker.amqp.frame_max.as_u32();
+    let heartbeat = broker.amqp.heartbeat.get();
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
@@ -158,7 +159,8 @@ impl AuthProvider for Login {
 
 impl Login {
     fn response(&self) -> Vec<u8> {
-        let (name, password) = (self.user_name.as_bytes(), self.password.expose().as_bytes());
+        let name = self.user_name.as_bytes();
+        let password = self.password.expose().as_bytes();
         match self.mechanism {
             Mechanism::Plain => [b"\0", name, b"\0", password].concat(),
             Mechanism::AmqPlain => {

@@ -116,7 +116,8 @@ impl Queue {
             QueueKind::Quorum => Some("quorum"),
             QueueKind::Stream => Some("stream"),
         };
-        let (exchange, key) = (&self.dead_letter_exchange, &self.dead_letter_routing_key);
+        let exchange = &self.dead_letter_exchange;
+        let key = &self.dead_letter_routing_key;
         let named = [
             ("x-queue-type", kind),
             ("x-dead-letter-exchange", exchange.as_deref()),

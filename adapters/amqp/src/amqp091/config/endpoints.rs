@@ -290,7 +290,8 @@ impl SinkConfig {
 
     /// Checks that the keys name one destination, and that `declare` fits it.
     fn check_destination(&self, section: &Section, out: &mut Diagnostics) {
-        let (has_exchange, queue) = (!self.exchange_name().is_empty(), self.queue.as_deref());
+        let has_exchange = !self.exchange_name().is_empty();
+        let queue = self.queue.as_deref();
         if queue.is_none() && self.exchange.is_none() {
             let missing = match self.topic {
                 Some(_) => "`exchange = \"amq.topic\"` or another exchange",

@@ -43,7 +43,8 @@ impl PropertyMapper<'_> {
     ///
     /// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
     pub(super) fn fill(self, envelope: &mut Envelope) -> Result<DroppedHeaders, DropCause> {
-        let (message, properties) = (self.message, &self.message.properties);
+        let message = self.message;
+        let properties = &self.message.properties;
         // The route performs the loop check.
         let via = properties.text_header(VIA);
         let via = via.or_else(|| properties.text_header(VIA_PROPERTY));

@@ -65,7 +65,8 @@ impl ReplyPublisher {
         let mut state = self.state.clone();
         let mut backoff = Backoff::default();
         loop {
-            let (properties, payload) = (properties.clone(), payload.clone());
+            let properties = properties.clone();
+            let payload = payload.clone();
             match self
                 .publish(exchange, routing_key, properties, payload)
                 .await

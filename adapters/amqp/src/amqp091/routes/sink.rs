@@ -155,8 +155,8 @@ impl ExchangePublisher {
         };
         let end = match opened {
             Ok((channel, replies)) => {
-                let (topology, route) =
-                    (self.config.topology.clone(), self.config.route.name.clone());
+                let topology = self.config.topology.clone();
+                let route = self.config.route.name.clone();
                 let is_watched = topology.needs_watching() || !self.config.mandatory;
                 let end = tokio::select! {
                     biased;
@@ -222,7 +222,8 @@ impl ExchangePublisher {
 
     /// Declares the route's queue and bindings again, after a message reached no queue.
     async fn redeclare(&self, channel: &Channel) -> Result<(), ClientError> {
-        let (topology, connection) = (&self.config.topology, self.connection.current()?);
+        let topology = &self.config.topology;
+        let connection = self.connection.current()?;
         topology.declare_missing(&connection).await?;
         topology
             .prepare_exchange(channel, &self.config.exchange)
@@ -235,7 +236,8 @@ impl ExchangePublisher {
             None => format!("publish to exchange {:?}", self.config.exchange),
         };
         self.handle.set_state(failure_state(&action, cause));
-        let (route, error) = (&self.config.route.name, cause.to_string());
+        let route = &self.config.route.name;
+        let error = cause.to_string();
         if *cause != ClientError::Lost && self.metrics.set_problem(route, Some(&error)) {
             warn!(%route, error, "cannot publish to exchange");
         }

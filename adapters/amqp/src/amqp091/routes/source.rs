@@ -169,7 +169,8 @@ impl QueueConsumer {
         };
         let (channel, queue) = opened?;
         let topology = self.config.topology.clone().with_generated_name(&queue);
-        let (route, is_watched) = (self.config.route.name.clone(), topology.needs_watching());
+        let route = self.config.route.name.clone();
+        let is_watched = topology.needs_watching();
         let mut session = ConsumeSession::new(self, &channel, &queue);
         let end = tokio::select! {
             biased;
@@ -186,7 +187,8 @@ impl QueueConsumer {
     /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may
     /// choose.
     async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), ClientError> {
-        let (config, generation) = (&self.config, self.connection.generation);
+        let config = &self.config;
+        let generation = self.connection.generation;
         let is_overdue = self
             .missing_since
             .is_some_and(|since| since.elapsed() >= REDECLARE_DELAY);
@@ -263,7 +265,8 @@ impl QueueConsumer {
 
     /// Removes the reply address of a request if the route does not accept it, and then fails.
     fn check_reply_to(&self, message: &mut ReceivedMessage) -> Result<(), (DropCause, String)> {
-        let (route, reply_to) = (&self.config.route, &mut message.properties.reply_to);
+        let route = &self.config.route;
+        let reply_to = &mut message.properties.reply_to;
         if let Some(queue) = reply_to.as_deref().filter(|_| route.is_request)
             && let Err(error) = route.check_reply_address(queue, queue)
         {
@@ -300,7 +303,8 @@ impl QueueConsumer {
                 .inc_by(dropped.reserved);
             self.metrics.headers_dropped.inc_by(dropped.others);
         }
-        let (size, limit) = (message.payload.len(), route.max_message_bytes);
+        let size = message.payload.len();
+        let limit = route.max_message_bytes;
         if size > limit {
             let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
             return Err((DropCause::TooLarge, reason));

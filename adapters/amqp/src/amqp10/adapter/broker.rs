@@ -52,7 +52,8 @@ impl Adapter for Amqp10Broker {
         _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (has_user, section) = (instance.common.username.is_some(), &instance.section);
+        let has_user = instance.common.username.is_some();
+        let section = &instance.section;
         let mechanism = instance.options.amqp.mechanism(has_user);
         if mechanism == Mechanism::Plain && !has_user {
             report!(out, error "E009" at section.value("amqp.mechanism"),
@@ -130,7 +131,8 @@ impl Adapter for Amqp10Broker {
         _caps: &SourceCaps,
         sink: &SinkConfig,
     ) -> Option<Subscriptions> {
-        let (from, to) = (source.address.as_deref()?, sink.address.as_deref()?);
+        let from = source.address.as_deref()?;
+        let to = sink.address.as_deref()?;
         let filter = match to.split_once(SUBJECT) {
             Some((before, after)) => from.strip_prefix(before)?.strip_suffix(after)?,
             None => (from == to).then_some("#")?,

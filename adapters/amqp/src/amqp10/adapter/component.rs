@@ -53,7 +53,8 @@ impl Component<Amqp10Listener> for ListenerHandle {
         let tls = tls
             .map(|(tls, files)| tls.prepare_reload(files))
             .transpose()?;
-        let (access, acl) = (self.access.clone(), plan.next.acl.clone());
+        let access = self.access.clone();
+        let acl = plan.next.acl.clone();
         let settings = Arc::clone(&plan.next.settings);
         Ok(Some(Box::new(move || {
             tls.into_iter().for_each(PreparedTls::commit);

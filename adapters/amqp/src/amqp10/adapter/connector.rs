@@ -51,7 +51,8 @@ impl Connector {
     pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
         let broker = config.broker;
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
-        let (container_id, origin) = (broker.container_id(), broker.session_ref());
+        let container_id = broker.container_id();
+        let origin = broker.session_ref();
         let mut endpoints = Vec::new();
         for source in config.sources {
             let positions = PositionStore::new(cx, &broker, &source.route, &source.address);
@@ -110,7 +111,8 @@ impl Connector {
             }
             let span = error_span!("broker", broker = %broker.name, number);
             // A broker's connection limit may reject one route, which must not delay the others.
-            let (pool, stop) = (broker.pool(), routes.token().clone());
+            let pool = broker.pool();
+            let stop = routes.token().clone();
             let mut dialer = Dialer {
                 broker,
                 endpoint,

@@ -51,7 +51,8 @@ impl Adapter for Amqp10Listener {
         settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
-        let (common, section) = (&mut instance.common, &instance.section);
+        let common = &mut instance.common;
+        let section = &instance.section;
         let bind = Bind::check(&common.bind, false, section, out);
         let mut principals = Vec::new();
         for (index, method) in common.auth.iter().enumerate() {
@@ -185,7 +186,8 @@ impl Adapter for Amqp10Listener {
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
     ) -> Result<(ListenerHandle, Task), ComponentError> {
-        let (instance, termini) = (spec.instance(), load_termini(&cx).await?);
+        let instance = spec.instance();
+        let termini = load_termini(&cx).await?;
         let name = Arc::clone(&instance.name);
         let server = Server::new(server_config(spec, termini.clone()), &cx)?;
         let configured = instance.common.bind.first().map_or("", String::as_str);
@@ -279,7 +281,8 @@ fn check_durable_links(
     settings: &GatewaySettings,
     out: &mut Diagnostics,
 ) {
-    let (options, section) = (&instance.options, &instance.section);
+    let options = &instance.options;
+    let section = &instance.section;
     let location = section.value("amqp.durable_terminus");
     if options.amqp.durable_terminus == DurableTerminus::Refuse {
         if options.anonymous_sessions {
@@ -311,7 +314,8 @@ fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
 fn check_unique<T>(ends: &[RouteEndSpec<T>], address: fn(&T) -> &String, out: &mut Diagnostics) {
     let mut routes = HashMap::new();
     for end in ends {
-        let (address, route) = (address(&end.config), &end.spec.route.name);
+        let address = address(&end.config);
+        let route = &end.spec.route.name;
         if let Some(other) = routes.insert(strip_slash(address), route) {
             report!(out, error "E034" at end.section.value("address"),
                 "route `{other}` already uses address {address:?}";

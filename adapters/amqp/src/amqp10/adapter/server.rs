@@ -61,7 +61,8 @@ impl Server {
         let listener = config.listener;
         let tls = listener.common.tls.as_ref();
         let tls = tls.map(|files| ServerTls::load(files, &[])).transpose()?;
-        let (ingress, egress) = (config.ingress.into_iter(), config.egress.into_iter());
+        let ingress = config.ingress.into_iter();
+        let egress = config.egress.into_iter();
         let incoming = ingress.map(|route| IncomingAddress::new(route, cx).map(Arc::new));
         let metrics = Arc::new(ListenerMetrics::new(&listener.name, &cx.metrics));
         let outgoing = egress.map(|route| OutgoingAddress::new(route, cx, &metrics).map(Arc::new));
@@ -121,7 +122,8 @@ impl Server {
         socket: TcpListener,
         stop: CancellationToken,
     ) -> Result<usize, RunError> {
-        let (shared, stop) = (self.shared, stop.child_token());
+        let shared = self.shared;
+        let stop = stop.child_token();
         // If the previous run of this listener was aborted, it did not decrement the gauge.
         shared.metrics.sessions.set(0);
         let mut tasks = JoinSet::new();
@@ -178,7 +180,8 @@ fn validate_durable_links(shared: &ListenerShared, termini: &TerminusRegistry) {
         .iter()
         .filter(|link| *link.listener == *listener)
     {
-        let (address, principal) = (&*link.address, &*link.principal);
+        let address = &*link.address;
+        let principal = &*link.principal;
         let mut outgoing = shared
             .outgoing
             .iter()

@@ -377,7 +377,8 @@ fn client_login(broker: &Broker, url: &BrokerUrl) -> ClientLogin {
     let user = broker.common.username.as_deref();
     let (mechanism, response) = match broker.amqp.mechanism(user.is_some()) {
         Mechanism::Plain => {
-            let (user, password) = (user.unwrap_or_default(), broker.password());
+            let user = user.unwrap_or_default();
+            let password = broker.password();
             let password = password.as_ref().map_or("", |secret| secret.expose());
             (
                 "PLAIN",

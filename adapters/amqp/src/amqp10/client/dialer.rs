@@ -51,7 +51,9 @@ impl weida_net::Connector for Dialer {
     }
 
     async fn serve(&mut self, opened: Self::Connection, link: OpenConnection<'_>) -> Disconnect {
-        let ((mut connection, interrupt), stop, drain) = (opened, link.shutdown, self.drain);
+        let (mut connection, interrupt) = opened;
+        let stop = link.shutdown;
+        let drain = self.drain;
         let serve = async {
             match &mut self.endpoint {
                 RouteEndpoint::Source(source) => source.serve(&mut connection, stop, drain).await,

@@ -104,10 +104,8 @@ impl LinkRequest {
 
     /// Creates the link of a route's source.
     pub(crate) fn reader(name: &str, config: &NodeSource) -> Self {
-        let (from, ends) = (
-            &config.from,
-            (Some(&*config.address), Some(config.route.id.as_str())),
-        );
+        let from = &config.from;
+        let ends = (Some(&*config.address), Some(config.route.id.as_str()));
         let mut link = Self::new(name, Role::Receiver, ends);
         link.ask_for(from.queue.as_ref().map(|_| QUEUE));
         for (name, value) in &from.filters {

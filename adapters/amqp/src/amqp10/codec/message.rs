@@ -52,7 +52,8 @@ impl Section {
 /// one is incomplete, or there are too many.
 #[must_use]
 pub fn split_values(bytes: &Bytes) -> Option<Vec<Bytes>> {
-    let (mut reader, mut values) = (Reader::new(bytes), Vec::new());
+    let mut reader = Reader::new(bytes);
+    let mut values = Vec::new();
     while values.len() < MAX_BODY_SECTIONS {
         let mut rest = reader.remainder();
         reader.skip().ok()?;
@@ -217,10 +218,8 @@ fn check_section_size(reader: &Reader<'_>) -> Result<(), DecodeError> {
     }
     let mut after = reader.clone();
     after.skip()?;
-    let (got, max) = (
-        reader.remaining().saturating_sub(after.remaining()),
-        MAX_SECTION_BYTES,
-    );
+    let got = reader.remaining().saturating_sub(after.remaining());
+    let max = MAX_SECTION_BYTES;
     match got > max {
         true => Err(DecodeError::SectionTooLarge { got, max }),
         false => Ok(()),

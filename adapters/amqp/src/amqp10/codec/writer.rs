@@ -89,7 +89,9 @@ impl<'a> Writer<'a> {
     /// Writes an array of encoded values. Returns `false`, and writes nothing, unless they have one
     /// type. An empty array is one of symbols.
     pub(super) fn array(&mut self, elements: impl ExactSizeIterator<Item = Vec<u8>>) -> bool {
-        let (count, mut body, mut array_code) = (elements.len(), BytesMut::new(), None);
+        let count = elements.len();
+        let mut body = BytesMut::new();
+        let mut array_code = None;
         body.put_u8(0xb3);
         for element in elements {
             let code = put_widest(&element, &mut body);

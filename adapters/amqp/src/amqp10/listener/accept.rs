@@ -86,7 +86,8 @@ pub(crate) async fn accept(
     let aborted = match timeout_at(deadline, ended).await {
         Ok(()) => 0,
         Err(_) => {
-            let (listener, remaining) = (&shared.config.name, connections.len());
+            let listener = &shared.config.name;
+            let remaining = connections.len();
             warn!(%listener, remaining, "drain timed out, closing remaining connections");
             remaining
         }

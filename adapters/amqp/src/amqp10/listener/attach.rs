@@ -176,7 +176,8 @@ pub(super) fn authorize_attach(
     };
     // Otherwise a client without permissions could fill the buffers of relay and reply links.
     if identity.permissions.is_empty() {
-        let (cause, condition) = (RefusedCause::NotAuthorized, Condition::UnauthorizedAccess);
+        let cause = RefusedCause::NotAuthorized;
+        let condition = Condition::UnauthorizedAccess;
         return Err(AttachRejection::new(
             cause,
             condition,

@@ -88,7 +88,8 @@ pub(super) async fn authenticate(
 /// the user is rejected (RFC 4616 §2). The user may be empty, because a token names its own.
 fn credentials(response: &[u8]) -> Option<(&str, &[u8])> {
     let mut parts = response.splitn(3, |byte| *byte == 0);
-    let (authzid, name) = (parts.next()?, parts.next()?);
+    let authzid = parts.next()?;
+    let name = parts.next()?;
     let password = parts.next()?;
     let name = std::str::from_utf8(name).ok()?;
     let is_same_user = authzid.is_empty() || authzid == name.as_bytes();
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn malformed_plain_response_is_rejected() {
-        let (read, ann) = (credentials, Some(("ann", &b"pw"[..])));
+        let read = credentials;
+        let ann = Some(("ann", &b"pw"[..]));
         assert_eq!(read(b"\0ann\0pw"), ann);
         assert_eq!(read(b"ann\0ann\0pw"), ann);
         for bad in [

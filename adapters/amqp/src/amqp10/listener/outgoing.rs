@@ -257,7 +257,8 @@ impl OutgoingLinks {
             return LocalUnsettled::default();
         };
         self.last_generation += 1;
-        let (client, ownership) = (self.client, (lease, attachment));
+        let client = self.client;
+        let ownership = (lease, attachment);
         let settled = |delivery, disposition: &DeliveryResult| {
             source.on_settled(delivery, disposition, client)
         };

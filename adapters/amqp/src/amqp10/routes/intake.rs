@@ -138,7 +138,8 @@ impl Intake<'_> {
             .map_err(|error| (DropCause::HeadersTooLarge, error.to_string()))?;
         add(self.reserved_headers_removed, dropped.reserved);
         add(self.headers_dropped, dropped.others);
-        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = self.route.max_message_bytes;
         if size > limit {
             let detail = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             return Err((DropCause::TooLarge, detail));

@@ -94,7 +94,8 @@ mod tests {
     async fn takeover_completes_when_the_owner_releases_the_link() {
         let attachments = Arc::new(Attachments::default());
         let key = LinkKey::new("amqp", &Principal::user("ann"), "c", "l", Role::Receiver);
-        let (one, other) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let one = Arc::new(Notify::new());
+        let other = Arc::new(Notify::new());
         let peer_addr = SocketAddr::from(([127, 0, 0, 1], 7));
         let older = attachments
             .acquire(key, &one, peer_addr)

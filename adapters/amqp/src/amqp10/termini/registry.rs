@@ -144,7 +144,8 @@ impl TerminusRegistry {
             state: Mutex::default(),
             orphaned: watch::Sender::new(()),
         };
-        let (now, wall_clock) = (Instant::now(), rows::now_millis());
+        let now = Instant::now();
+        let wall_clock = rows::now_millis();
         let mut range = rows::all_termini();
         loop {
             let page = registry
@@ -626,10 +627,8 @@ impl LinkLease {
         let key = self.id.message(number);
         let (listener, address) = &*self.location;
         let value = rows::encode_row(&key, &message((&**listener, &**address)));
-        let (storage, location) = (
-            Arc::clone(&self.registry.storage),
-            Arc::clone(&self.location),
-        );
+        let storage = Arc::clone(&self.registry.storage);
+        let location = Arc::clone(&self.location);
         (number, Box::pin(storage.put(key, value, location)))
     }
 

@@ -220,7 +220,8 @@ impl TerminusStore {
         if writes.is_empty() {
             return FlushResult::Idle;
         }
-        let (mut removed, mut written) = (Vec::new(), Vec::new());
+        let mut removed = Vec::new();
+        let mut written = Vec::new();
         for (key, value) in writes {
             match value {
                 None => removed.push(key),

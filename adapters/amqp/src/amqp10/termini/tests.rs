@@ -25,8 +25,10 @@ impl Harness {
     async fn start(store: &Arc<MemoryStore>) -> Self {
         let store = Arc::clone(store) as Arc<dyn Store>;
         let termini = TerminusRegistry::load(store).await.unwrap();
-        let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
-        let (registry, token) = (Arc::clone(&termini), stop.clone());
+        let mut tasks = JoinSet::new();
+        let stop = CancellationToken::new();
+        let registry = Arc::clone(&termini);
+        let token = stop.clone();
         tasks.spawn(async move { registry.run(token).await });
         Self {
             termini,

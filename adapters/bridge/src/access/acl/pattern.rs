@@ -206,7 +206,8 @@ fn expand<'a>(
 
 /// Replaces each variable with `value(name, text before it, text after it)`.
 fn replace<'a, 'v>(text: &'a str, value: impl Fn(&str, &str, &str) -> &'v str) -> Cow<'a, str> {
-    let (mut out, mut copied) = (String::new(), 0);
+    let mut out = String::new();
+    let mut copied = 0;
     for (start, _) in text.match_indices('{') {
         let Some((name, after)) = text[start + 1..].split_once('}') else {
             break;

@@ -187,7 +187,8 @@ impl<P: Pattern> Permissions<P> {
             let topic = name.get(1..).filter(|_| is_path);
             matches(pattern, name)
                 || topic.is_some_and(|topic| {
-                    let (folded, lower) = (pattern.to_lowercase(), name.to_ascii_lowercase());
+                    let folded = pattern.to_lowercase();
+                    let lower = name.to_ascii_lowercase();
                     matches(pattern, topic)
                         || matches(&folded, &lower)
                         || matches(&folded, &lower[1..])

@@ -230,7 +230,8 @@ impl State {
         if self.addresses.len() >= self.connections.len() + MAX_IDLE_ADDRESSES {
             self.addresses.retain(|_, entry| entry.connections > 0);
         }
-        let (entry, now) = (self.addresses.entry(address).or_default(), Instant::now());
+        let entry = self.addresses.entry(address).or_default();
+        let now = Instant::now();
         if entry.rate.delay(now).is_some() {
             return Err(AdmitError::TooFast);
         }

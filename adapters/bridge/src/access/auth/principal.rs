@@ -106,7 +106,8 @@ impl FromStr for PrincipalPattern {
         // `*` is also a character of Z85.
         let is_whole_key = class == "curve-key" && name.len() == Z85_LEN;
         let prefix = name.strip_suffix('*').filter(|_| !is_whole_key);
-        let (stem, is_prefix) = (prefix.unwrap_or(name), prefix.is_some());
+        let stem = prefix.unwrap_or(name);
+        let is_prefix = prefix.is_some();
         let has_len = |len| match is_prefix {
             true => stem.len() < len,
             false => stem.len() == len,

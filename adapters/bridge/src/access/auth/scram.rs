@@ -42,7 +42,8 @@ impl Verifier {
     #[must_use]
     pub fn new(password: &str, salt: Vec<u8>, iterations: NonZeroU32) -> Option<Self> {
         let password = stringprep::saslprep(password).ok()?;
-        let (algorithm, mut salted) = (pbkdf2::PBKDF2_HMAC_SHA256, Key::default());
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        let mut salted = Key::default();
         pbkdf2::derive(
             algorithm,
             iterations,

@@ -271,7 +271,8 @@ impl Security {
     /// Returns the identity with which a user or certificate has last connected to a listener, if
     /// that was recently enough. It may have expired.
     pub fn latest_identity(&self, listener: &str, principal: &Principal) -> Option<Identity> {
-        let (latest, key) = (self.latest.lock(), (listener.into(), principal.clone()));
+        let latest = self.latest.lock();
+        let key = (listener.into(), principal.clone());
         latest.iter().find_map(|half| half.get(&key)).cloned()
     }
 

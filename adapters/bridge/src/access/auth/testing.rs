@@ -57,7 +57,9 @@ impl Users {
 
     fn get(&self, name: &str) -> Option<(String, Identity)> {
         let (password, identity) = self.0.lock().get(name)?.clone();
-        let (users, name, expected) = (self.clone(), name.to_owned(), password.clone());
+        let users = self.clone();
+        let name = name.to_owned();
+        let expected = password.clone();
         let check = move || users.0.lock().get(&name).map(|user| &user.0) == Some(&expected);
         Some((password, identity.with_check(check)))
     }

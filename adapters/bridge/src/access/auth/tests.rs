@@ -7,10 +7,8 @@ use super::testing::Users;
 use super::*;
 
 fn security() -> (Arc<Security>, Users) {
-    let (security, users) = (
-        Security::default(),
-        Users::new(&[("ann", "a"), ("bob", "b")]),
-    );
+    let security = Security::default();
+    let users = Users::new(&[("ann", "a"), ("bob", "b")]);
     security.set_authenticator(Arc::new(users.clone()));
     (Arc::new(security), users)
 }

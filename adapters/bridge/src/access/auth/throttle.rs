@@ -146,7 +146,8 @@ impl LoginThrottle {
 
     /// Exempts an accepted token from the lockouts of its address, and returns its turn.
     pub(super) fn record_token(&mut self, login: &Login<'_>, attempt: Attempt) {
-        let (key, token) = (self.key(login), self.secret(login));
+        let key = self.key(login);
+        let token = self.secret(login);
         if let (Attempt::Turn, Some(failures)) = (attempt, self.entries.get_mut(&key)) {
             failures.next_turn =
                 (failures.next_turn.checked_sub(TURN)).unwrap_or(failures.next_turn);
@@ -165,7 +166,8 @@ impl LoginThrottle {
 
     /// Decides whether a login may be checked, or its result be revealed.
     pub(super) fn admit(&mut self, login: &Login<'_>, now: Instant) -> Result<Attempt, LoginError> {
-        let (key, secret) = (self.key(login), self.secret(login));
+        let key = self.key(login);
+        let secret = self.secret(login);
         let failures = self.entries.get_mut(&key);
         let Some(failures) = failures.filter(|failures| failures.is_locked && now < failures.until)
         else {
@@ -284,7 +286,8 @@ mod tests {
 
     #[test]
     fn guesses_at_two_gateways_add_up_once_and_the_lockout_ends() {
-        let (limits, start) = (Limits::default(), Instant::now());
+        let limits = Limits::default();
+        let start = Instant::now();
         let mut gateways = [(); 2].map(|()| LoginThrottle {
             secret: 7,
             ..LoginThrottle::default()
@@ -299,7 +302,8 @@ mod tests {
         let guesses: [&[u8]; 6] = [b"1", b"2", b"2", b"3", b"4", b"5"];
         for second in 0..80 {
             let elapsed = Duration::from_secs(second as u64);
-            let (now, clock) = (start + elapsed, UNIX_EPOCH + elapsed);
+            let now = start + elapsed;
+            let clock = UNIX_EPOCH + elapsed;
             if let Some(password) = guesses.get(second) {
                 gateways[second % 2].record_failure(&login(password), &limits, now);
             }
@@ -314,7 +318,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn flood_of_names_stays_bounded_and_keeps_a_lockout() {
-        let (mut throttle, limits) = (LoginThrottle::default(), Limits::default());
+        let mut throttle = LoginThrottle::default();
+        let limits = Limits::default();
         let now = Instant::now();
         let login = |user, password| Login {
             user,

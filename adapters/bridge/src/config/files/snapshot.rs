@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn scope_hides_later_edits_also_from_another_process() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let (path, snapshot) = (file.path(), FileSnapshot::default());
+        let path = file.path();
+        let snapshot = FileSnapshot::default();
         std::fs::write(path, "valid").unwrap();
         snapshot.scope(|| read_small(path, 10).unwrap());
         std::fs::write(path, "refused").unwrap();

@@ -141,7 +141,8 @@ impl WrittenNames {
 
 /// Replaces each placeholder of a template with `value(name)`.
 pub(super) fn fill_placeholders<'v>(template: &str, value: impl Fn(&str) -> &'v str) -> String {
-    let (mut out, mut rest) = (String::new(), template);
+    let mut out = String::new();
+    let mut rest = template;
     while let Some((before, after)) = rest.split_once('{') {
         out.push_str(&before.replace("}}", "}"));
         let (text, next) = match (after.strip_prefix('{'), after.split_once('}')) {
@@ -163,7 +164,8 @@ mod tests {
 
     #[test]
     fn reply_cannot_reach_what_a_route_writes() {
-        let (prefix, written) = (Err(ReplyRefused::Prefix), Err(ReplyRefused::Written));
+        let prefix = Err(ReplyRefused::Prefix);
+        let written = Err(ReplyRefused::Written);
         for (filter, template, prefixes, address, expected) in [
             ("#", "cmd/{topic}", &[][..], "answers/1", Ok(())),
             ("#", "cmd/{topic}", &[], "cmd/7/open", written),

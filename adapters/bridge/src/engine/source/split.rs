@@ -107,7 +107,8 @@ impl Splitter {
         out: &mut Vec<Ack>,
         may_feed: bool,
     ) -> Poll<()> {
-        let (acks_before, backlog_before) = (out.len(), self.backlog());
+        let acks_before = out.len();
+        let backlog_before = self.backlog();
         let mut acks = Vec::new();
         loop {
             if may_feed && self.handle.backlog() == 0 {
@@ -141,7 +142,8 @@ impl Splitter {
             return;
         };
         let parts = message.parts.get_or_insert_with(|| {
-            let (is_replay, envelope) = (self.handle.options.replay, &message.envelope);
+            let is_replay = self.handle.options.replay;
+            let envelope = &message.envelope;
             let filter = self.handle.refresh_filter();
             let split = catch_unwind(AssertUnwindSafe(|| filter?.split(envelope, is_replay)));
             let parts = split.ok().flatten().filter(|parts| parts.len() > 0);

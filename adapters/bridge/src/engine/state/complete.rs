@@ -177,7 +177,8 @@ impl RouteCore {
         reason: Option<Reason>,
         now: Instant,
     ) {
-        let (class, was_alone) = (classify(&outcome), self.isolating);
+        let class = classify(&outcome);
+        let was_alone = self.isolating;
         let Entry {
             key,
             seq,
@@ -250,7 +251,8 @@ impl RouteCore {
             return;
         }
         let index = id.index;
-        let (key, next) = (self.entries[index].key, self.entries[index].order.next);
+        let key = self.entries[index].key;
+        let next = self.entries[index].order.next;
         self.leave_sink(index, false, now);
         self.counters.indeterminate += 1;
         let entry = &mut self.entries[index];
@@ -382,7 +384,8 @@ impl RouteCore {
                 WaitCause::ConnectionLost
             }
             OutcomeClass::Uncertain => {
-                let (key, seq) = (entry.key, entry.seq);
+                let key = entry.key;
+                let seq = entry.seq;
                 if let Some(reason) = self.find_fault(index, &reason, now) {
                     self.end_backoff(key);
                     let refusal = Refusal::Rejected;
@@ -410,8 +413,11 @@ impl RouteCore {
             return self.finish(index, Outcome::Unavailable, now);
         }
         entry.retried = true;
-        let (key, seq, losses) = (entry.key, entry.seq, entry.connection_losses);
-        let (backoff, is_connected) = (self.settings.backoff, self.is_connected());
+        let key = entry.key;
+        let seq = entry.seq;
+        let losses = entry.connection_losses;
+        let backoff = self.settings.backoff;
+        let is_connected = self.is_connected();
         let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
         let state = self.key_state(key);
@@ -574,7 +580,8 @@ impl RouteCore {
         let Some(pending) = self.dead_letters.get_mut(&seq) else {
             return;
         };
-        let (index, cause) = (pending.index, pending.letter.cause);
+        let index = pending.index;
+        let cause = pending.letter.cause;
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.

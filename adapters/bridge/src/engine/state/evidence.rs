@@ -131,7 +131,9 @@ impl RouteCore {
     ) -> Option<Reason> {
         let entry = &mut self.entries[index];
         let failed_before = std::mem::replace(&mut entry.has_failed_uncertainly, true);
-        let (key, seq, sent_at) = (entry.key, entry.seq, entry.sent_at.unwrap_or(now));
+        let key = entry.key;
+        let seq = entry.seq;
+        let sent_at = entry.sent_at.unwrap_or(now);
         if self.evidence.faulty_keys.contains(&key) || self.is_key_at_fault(key, now) {
             let evidence = "the topic has failed for ten minutes while others were accepted";
             return Some(format!("{reason} ({evidence})").into());
@@ -150,7 +152,8 @@ impl RouteCore {
 
     /// Counts the time for which a key has failed while other keys succeeded.
     fn is_key_at_fault(&mut self, key: u64, now: Instant) -> bool {
-        let (deliveries, is_spreading) = (self.evidence.deliveries, self.evidence.is_spreading);
+        let deliveries = self.evidence.deliveries;
+        let is_spreading = self.evidence.is_spreading;
         let state = self.keys.states.get(&key);
         let isolated_after = if self.cannot_skip() {
             // After an outage, the spool's reader can get this far within a few retries.

@@ -178,7 +178,8 @@ impl RouteCore {
         }
         unloaded.truncate(MAX_SKIPPED.saturating_sub(self.keys.skipped));
         for index in unloaded.into_iter().rev() {
-            let (key, seq) = (self.entries[index].key, self.entries[index].seq);
+            let key = self.entries[index].key;
+            let seq = self.entries[index].seq;
             self.key_state(key).queue.remove(seq);
             self.unload(index);
             self.skip(key, seq, now);

@@ -187,7 +187,8 @@ impl RouteCore {
     /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
     pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
         self.keys.other_keys_delivering &= !self.keys.states.is_empty();
-        let (entries, total) = (&self.entries, self.in_flight);
+        let entries = &self.entries;
+        let total = self.in_flight;
         self.keys.states.entry(key).or_insert_with(|| {
             let in_flight = entries.iter().map(|(_, entry)| entry);
             let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
@@ -260,7 +261,8 @@ impl RouteCore {
     pub(super) fn enqueue(&mut self, index: usize, now: Instant) {
         let entry = &mut self.entries[index];
         entry.state = State::Queued;
-        let (seq, key) = (entry.seq, entry.key);
+        let seq = entry.seq;
+        let key = entry.key;
         match self.keys.states.get_mut(&key) {
             None => self.ready.insert(seq, index),
             Some(state) => {
@@ -273,7 +275,8 @@ impl RouteCore {
 
     /// Takes a queued entry out of its queue.
     pub(super) fn dequeue(&mut self, index: usize, now: Instant) {
-        let (seq, key) = (self.entries[index].seq, self.entries[index].key);
+        let seq = self.entries[index].seq;
+        let key = self.entries[index].key;
         if !self.ready.remove(seq)
             && let Some(state) = self.keys.states.get_mut(&key)
         {

@@ -82,7 +82,8 @@ impl RouteCore {
         if !entry.order.is_linked {
             return;
         }
-        let (key, order) = (entry.key, std::mem::take(&mut entry.order));
+        let key = entry.key;
+        let order = std::mem::take(&mut entry.order);
         if let Some(previous) = order.previous {
             self.entries[previous].order.next = order.next;
         }
@@ -142,7 +143,9 @@ impl RouteCore {
             || self.settings.ordering != Ordering::None)
             && !self.is_at_most_once(&entry.envelope)
             && !entry.recalled;
-        let (key, seq, was_unconfirmed) = (entry.key, entry.seq, entry.was_unconfirmed);
+        let key = entry.key;
+        let seq = entry.seq;
+        let was_unconfirmed = entry.was_unconfirmed;
         let Some(state) = self.keys.states.get_mut(&key) else {
             return;
         };

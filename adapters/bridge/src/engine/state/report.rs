@@ -58,7 +58,8 @@ impl RouteCore {
             self.reset_reports(now);
             return self.enqueue(index, now);
         };
-        let (seq, topic) = (entry.seq, sample.topic);
+        let seq = entry.seq;
+        let topic = sample.topic;
         let arrival = entry.envelope.arrival.map_or(0, |nanos| nanos.get());
         let arrival = Duration::from_millis(arrival / 1_000_000);
         // Earlier messages of the topic may be on disk, with values that are unknown here.
@@ -74,7 +75,8 @@ impl RouteCore {
             return self.enqueue(index, now);
         }
         state.next_seq = seq + 1;
-        let (is_due, held) = (state.due <= arrival, state.held);
+        let is_due = state.due <= arrival;
+        let held = state.held;
         // A message that a crash may lose must not replace one that it may not.
         let is_expendable = |index: usize| self.is_expendable(&self.entries[index].envelope);
         let is_weaker = held.is_some_and(|(_, held)| is_expendable(index) && !is_expendable(held));
@@ -170,10 +172,8 @@ impl RouteCore {
             return;
         };
         self.advance_clock(now);
-        let (state, entry) = (
-            self.reports.topics.entry(topic).or_default(),
-            &mut self.entries[index],
-        );
+        let state = self.reports.topics.entry(topic).or_default();
+        let entry = &mut self.entries[index];
         let value = entry.envelope.sample().and_then(|sample| sample.value);
         if value.is_some() && value == state.value {
             return self.suppress(index, now);

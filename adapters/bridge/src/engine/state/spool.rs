@@ -229,7 +229,8 @@ impl RouteCore {
             } else {
                 APPEND_ROWS
             };
-            let (mut batch, mut rows) = (Vec::new(), Vec::new());
+            let mut batch = Vec::new();
+            let mut rows = Vec::new();
             while rows.len() < limit
                 && let Some((seq, index)) = self.spool.unwritten.pop_first()
             {
@@ -376,7 +377,8 @@ impl RouteCore {
             }
             // If the message is next in line, keep it in memory instead of reading it back.
             let is_expendable = self.is_expendable(&entry.envelope);
-            let (key, size) = (entry.key, entry.size);
+            let key = entry.key;
+            let size = entry.size;
             let is_next = self.spool.cursor == seq && !is_expendable && self.can_promote(size);
             self.leave_spilling(index);
             if is_next && !self.is_skipped(key) {

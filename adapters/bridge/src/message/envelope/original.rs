@@ -64,8 +64,10 @@ impl Envelope {
             self.original = Original::Unavailable;
             return change(self);
         }
-        let (payload, headers) = (self.payload.clone(), self.headers.clone());
-        let (content_type, ordering_key) = (self.content_type.clone(), self.ordering_key.clone());
+        let payload = self.payload.clone();
+        let headers = self.headers.clone();
+        let content_type = self.content_type.clone();
+        let ordering_key = self.ordering_key.clone();
         let result = change(self);
         self.original = Original::Saved(Arc::new(OriginalParts {
             payload: (!std::ptr::eq(&*payload, &*self.payload)).then_some(payload),

@@ -33,7 +33,8 @@ impl Envelope {
     /// Sets the message's sample, unless its name values are at their size limit.
     pub fn set_sample(&mut self, sample: Sample) {
         let value = sample.value.map(|value| format!("{value:x}"));
-        let (topic, is_forced) = (sample.topic, u8::from(sample.is_forced));
+        let topic = sample.topic;
+        let is_forced = u8::from(sample.is_forced);
         let text = format!("{topic:x} {} {is_forced}", value.unwrap_or_default());
         self.name_values.retain(|name, _| name != ENTRY);
         let _: Result<(), HeadersError> = self.name_values.push(ENTRY, text);

@@ -124,8 +124,10 @@ mod tests {
             ..Reply::default()
         };
         let queues = ReplyQueues::default();
-        let (mut one, mut other) = (Reply::default(), Reply::default());
-        let (to_one, to_other) = (queues.open(&mut one), queues.open(&mut other));
+        let mut one = Reply::default();
+        let mut other = Reply::default();
+        let to_one = queues.open(&mut one);
+        let to_other = queues.open(&mut other);
         assert!(to_one.send(large.clone()));
         assert!(!to_other.send(large.clone()));
 

@@ -73,7 +73,8 @@ impl Outbox {
         self.skipped.clear();
         self.selected.clear();
         // One byte for each separator, and one for the end of an array.
-        let (mut bytes, mut is_full) = (1, false);
+        let mut bytes = 1;
+        let mut is_full = false;
         for (index, (delivery, target)) in self.queue.iter().enumerate() {
             if self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key) {
                 continue;

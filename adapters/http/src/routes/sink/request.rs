@@ -253,7 +253,8 @@ impl RequestEncoder {
         messages: &[Delivery],
         fields: &mut HeaderMap,
     ) -> Bytes {
-        let (mut body, mut keys) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut keys = Vec::new();
         for Delivery { envelope, .. } in messages {
             let is_first = keys.is_empty();
             keys.extend((!is_first).then_some(b','));

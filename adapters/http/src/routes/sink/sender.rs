@@ -106,10 +106,12 @@ impl Sender {
         let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
         self.in_flight.inc_by(count);
         let _in_flight = InFlight(&self.in_flight, count);
-        let (mut failed_keys, mut last) = (FxHashSet::default(), None::<Box<Failure>>);
+        let mut failed_keys = FxHashSet::default();
+        let mut last = None::<Box<Failure>>;
         // These are reported last, or the route would retry them while their keys are still busy.
         let mut failed = Vec::new();
-        let (mut next, mut later) = (Some(Cow::from(&messages)), Vec::new());
+        let mut next = Some(Cow::from(&messages));
+        let mut later = Vec::new();
         while let Some(mut part) = next.take().or_else(|| later.pop()) {
             if let Some(failure) = &last {
                 // These are not sent, because they would fail too or overtake a failed message.
@@ -195,7 +197,8 @@ impl Sender {
 
     /// Sends one request, and returns the outcome of its messages.
     async fn attempt(&self, target: &Uri, messages: &[Delivery]) -> Result<Answer, Box<Failure>> {
-        let (route, first) = (&self.encoder.route, &messages[0]);
+        let route = &self.encoder.route;
+        let first = &messages[0];
         if route.is_request {
             let limit = BodyLimit {
                 bytes: route.max_message_bytes,
@@ -259,7 +262,8 @@ impl Sender {
         response: &Response,
         result: Option<&ResponseStatus>,
     ) -> Box<Failure> {
-        let (head, secrets) = (&response.head, &response.secrets);
+        let head = &response.head;
+        let secrets = &response.secrets;
         let status = result.and_then(|result| StatusCode::from_u16(result.code).ok());
         let status = status.unwrap_or(head.status);
         let describe = || response::describe(head.status, &head.headers, &response.body, secrets);
@@ -274,7 +278,8 @@ impl Sender {
                 Untrusted(&secrets.redact(&result.error))
             ),
         };
-        let (method, path) = (&self.encoder.method, self.encoder.display_path(target));
+        let method = &self.encoder.method;
+        let path = self.encoder.display_path(target);
         let reason = format!("the server answered the {method} to {path} with {answer}");
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
@@ -289,7 +294,8 @@ impl Sender {
         messages: &[Delivery],
         limit: BodyLimit,
     ) -> Result<Response, Box<Failure>> {
-        let (mut redirected, mut redirects) = (None, 0);
+        let mut redirected = None;
+        let mut redirects = 0;
         loop {
             let request = self
                 .encoder
@@ -366,7 +372,8 @@ fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
             ));
         }
     }
-    let (status, fields) = (response.head.status, &response.head.headers);
+    let status = response.head.status;
+    let fields = &response.head.headers;
     let too_large = |error| Failure::new(Outcome::Dropped(DropCause::HeadersTooLarge), error);
     let mut headers = headers::read(fields).map_err(too_large)?;
     // An error may repeat the request's secrets, which the requester must not learn.

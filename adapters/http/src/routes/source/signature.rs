@@ -44,7 +44,8 @@ impl SignatureVerifier {
     }
 
     fn key(&self) -> hmac::Key {
-        let (now, mut cached) = (Instant::now(), self.key.lock());
+        let now = Instant::now();
+        let mut cached = self.key.lock();
         cached.take_if(|(_, read_at)| now >= *read_at + SECRET_MAX_AGE);
         let (key, _) = cached.get_or_insert_with(|| {
             let secret = self.config.secret.current();

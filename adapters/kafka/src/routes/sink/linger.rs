@@ -37,7 +37,8 @@ impl Linger {
     /// Calls `receive` until it is time to send. `receive` takes the messages that are ready
     /// without waiting, and returns how many the sink now has.
     pub(super) async fn gather(&mut self, mut receive: impl FnMut() -> usize) {
-        let (start, mut count) = (Instant::now(), receive());
+        let start = Instant::now();
+        let mut count = receive();
         if count == 0 {
             return;
         }
@@ -62,7 +63,8 @@ mod tests {
 
     /// Returns the wait for a source that sends `burst` messages at a time, up to `window`.
     async fn wait(linger: &mut Linger, burst: usize, window: usize) -> Duration {
-        let (start, mut count) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut count = 0;
         let receive = || {
             count = window.min(count + burst);
             count
@@ -83,7 +85,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn source_with_a_small_window_is_rarely_delayed() {
-        let (mut linger, mut total) = (Linger::new(), Duration::ZERO);
+        let mut linger = Linger::new();
+        let mut total = Duration::ZERO;
         for _ in 0..1000 {
             total += wait(&mut linger, 10, 20).await;
             sleep(STEP).await;

@@ -128,7 +128,8 @@ impl Outbox {
     /// Returns what to ask the cluster: about the unknown topics, and about all others if they are
     /// `due`. Idle topics other than the route's `fixed` one are forgotten.
     pub(super) fn inspection(&mut self, is_due: bool, fixed: Option<&Arc<str>>) -> Request {
-        let (now, mut request) = (Instant::now(), Request::default());
+        let now = Instant::now();
+        let mut request = Request::default();
         self.topics.retain(|name, topic| {
             let mut is_used = now < topic.used_at + TOPIC_LIFETIME || fixed.is_some();
             for (index, queue) in (0..).zip(&topic.partitions) {
@@ -205,8 +206,8 @@ impl Outbox {
             let queue = &mut topic.partitions[index];
             let max_records = queue.parts.pop().unwrap_or(usize::MAX);
             let capacity = queue.waiting.len().min(max_records);
-            let (mut sent, mut records) =
-                (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+            let mut sent = Vec::with_capacity(capacity);
+            let mut records = Vec::with_capacity(capacity);
             let mut bytes = 0;
             while records.len() < max_records
                 && let Some(delivery) = queue.waiting.pop_front()

@@ -111,7 +111,8 @@ impl<'a, 's> Assignment<'a, 's> {
         loop {
             if self.source.handle.backlog() == 0 {
                 for fetcher in self.idle.drain(..) {
-                    let (client, topic) = (self.session.client, self.session.topic);
+                    let client = self.session.client;
+                    let topic = self.session.topic;
                     (self.polls).push(Box::pin(fetcher.poll(client, topic, &self.offsets)));
                 }
             }
@@ -294,7 +295,8 @@ impl<'a, 's> Assignment<'a, 's> {
 
     /// Commits the offsets that are safe now, and returns them.
     fn commit(&self) -> Commit<'a> {
-        let (member, topic) = (self.member, self.topic);
+        let member = self.member;
+        let topic = self.topic;
         let offsets = match self.is_same_topic() {
             true => self.offsets.uncommitted(),
             false => Vec::new(),

@@ -138,7 +138,8 @@ impl Fetcher {
         let Some(suitable) = (POLL_BYTES * records.len()).checked_div(bytes) else {
             return;
         };
-        let (suitable, now) = (suitable.max(1), Instant::now());
+        let suitable = suitable.max(1);
+        let now = Instant::now();
         let is_too_high = suitable * 4 <= self.max_records && bytes >= POLL_BYTES;
         let is_too_low = suitable >= self.max_records * 4 && records.len() == self.max_records;
         if is_too_high {

@@ -166,11 +166,9 @@ mod tests {
     #[test]
     fn acks_are_sent_in_receipt_order() {
         let mut queue = AckQueue::default();
-        let (a, b, c) = (
-            push(&mut queue, 1),
-            push(&mut queue, 2),
-            push(&mut queue, 3),
-        );
+        let a = push(&mut queue, 1);
+        let b = push(&mut queue, 2);
+        let c = push(&mut queue, 3);
         queue.settle(b, PublishVerdict::Accepted);
         queue.settle(c, PublishVerdict::NoSubscribers);
         assert_eq!(pop(&mut queue), None, "the first one is not settled");

@@ -90,7 +90,8 @@ impl<I> ServerContext<I> {
     ///
     /// Fails if no ACL rule admits the client.
     pub(crate) fn permissions_of(&self, login: &ClientLogin) -> Result<Permissions, AccessDenied> {
-        let (identity, client_id) = (&login.identity, &login.session_ref.client_id);
+        let identity = &login.identity;
+        let client_id = &login.session_ref.client_id;
         let tenant = self.config.tenant();
         let access = Permissions::resolve(
             &self.acl,

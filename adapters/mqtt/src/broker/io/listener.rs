@@ -52,7 +52,8 @@ impl BoundSocket {
                 Ok(Self { acceptor, addr })
             }
             Err(error) => {
-                let (name, bind) = (&config.name, &config.bind);
+                let name = &config.name;
+                let bind = &config.bind;
                 let message = format!("listener {name:?} cannot bind {bind}: {error}");
                 Err(ComponentError::new(message).with_key(format!("listener.{name}.bind")))
             }

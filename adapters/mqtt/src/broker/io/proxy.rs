@@ -69,7 +69,8 @@ fn parse_v2(bytes: &mut BytesMut) -> ProxyHeader {
     let Some(fixed_header) = bytes.get(..16) else {
         return ProxyHeader::NeedMore(16 - bytes.len());
     };
-    let (version_command, family) = (fixed_header[12], fixed_header[13]);
+    let version_command = fixed_header[12];
+    let family = fixed_header[13];
     let length = usize::from(u16::from_be_bytes([fixed_header[14], fixed_header[15]]));
     if version_command >> 4 != 2 || length > MAX_BODY_BYTES {
         return ProxyHeader::Malformed;

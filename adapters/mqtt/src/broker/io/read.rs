@@ -105,7 +105,8 @@ mod tests {
     #[tokio::test]
     async fn start_of_the_next_packet_does_not_keep_a_large_one_alive() {
         let input = vec![7u8; (1 << 20) + 1];
-        let (mut stream, mut buffer) = (&input[..], ReadBuffer::new());
+        let mut stream = &input[..];
+        let mut buffer = ReadBuffer::new();
         while buffer.bytes.len() < input.len() {
             let read = poll_fn(|cx| buffer.poll_fill(&mut stream, cx)).await;
             read.unwrap();

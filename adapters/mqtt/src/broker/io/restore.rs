@@ -55,7 +55,8 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         *server.sessions.ownerless.lock() = ownerless;
     }
     let mut shared_queues = StoredQueues::new(shared_queues);
-    let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
+    let mut unmatched = 0;
+    let mut revoked = RevokedCounts::default();
     let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
         let can_restore = |server: &ServerContext<I>| {

@@ -104,7 +104,8 @@ impl UpgradeRejection {
             }
             _ => "Connection: close\r\n",
         };
-        let (status, reason) = (self.status, self.reason);
+        let status = self.status;
+        let reason = self.reason;
         let length = reason.len() + 1;
         format!(
             "HTTP/1.1 {status}\r\n{upgrade}Content-Type: text/plain\r\n\

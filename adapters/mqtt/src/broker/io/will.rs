@@ -65,7 +65,8 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !server.mqtt().routes_only;
-    let (retained, login) = (server.router.retained(), owner.login());
+    let retained = server.router.retained();
+    let login = owner.login();
     if retains
         && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, Some(&login), now)
     {
@@ -95,7 +96,8 @@ pub(super) fn publish<I: PublishHandlerFactory>(
 /// Returns whether the configuration of `server` allows a will. An expired login does not prevent
 /// it, because the will reports exactly that kind of disconnect.
 fn authorize<I>(server: &ServerContext<I>, owner: &ConnectionHandle, will: &Publish) -> bool {
-    let (security, identity) = (server.cx.security(), owner.identity());
+    let security = server.cx.security();
+    let identity = owner.identity();
     let client = server.client_info(owner);
     let is_valid = match security.check(identity, client) {
         Ok(()) => true,

@@ -229,9 +229,11 @@ impl Router {
 
     /// Returns whether a message on this topic would be persisted for any subscriber.
     pub(crate) fn would_persist(&self, name: &TopicName) -> bool {
-        let (topic, mut would_persist) = (name.as_bytes(), false);
+        let topic = name.as_bytes();
+        let mut would_persist = false;
         let mut check = |subscription: &Subscription| {
-            let (session, filtered) = (&subscription.session, subscription.filtered);
+            let session = &subscription.session;
+            let filtered = subscription.filtered;
             would_persist |= subscription.is_durable() && session.may_deliver(filtered, name);
         };
         let trie = self.trie.load();

@@ -256,7 +256,9 @@ impl RetainedMessages {
             None => Bound::Included(&cursor.prefix),
         };
         let prefix = cursor.prefix.as_bytes();
-        let (mut consumed, mut last, mut status) = (0, None, WalkStatus::End);
+        let mut consumed = 0;
+        let mut last = None;
+        let mut status = WalkStatus::End;
         let topics = index
             .messages
             .range::<TopicName, _>((from, Bound::Unbounded));
@@ -387,7 +389,8 @@ impl RetainedQuota {
     fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
         let added = usize::from(old.is_none() && new.is_some());
         let removed = usize::from(old.is_some() && new.is_none());
-        let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
+        let old_bytes = old.unwrap_or(0);
+        let new_bytes = new.unwrap_or(0);
         if !self.messages.try_add(added) {
             return Err(RetainedQuotaExceeded);
         }

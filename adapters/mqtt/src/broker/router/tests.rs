@@ -136,7 +136,8 @@ fn overlapping_filters_give_a_copy_each_only_with_identifiers() {
         [None, Some(1), None],
         [None, None, None],
     ] {
-        let (router, a) = (router(), session("a"));
+        let router = router();
+        let a = session("a");
         let subscriptions = [
             ("x/#", AtMostOnce),
             ("x/+", AtLeastOnce),
@@ -163,7 +164,9 @@ fn overlapping_filters_give_a_copy_each_only_with_identifiers() {
 
 #[test]
 fn routed_message_is_queued_for_all_subscriptions_of_a_session_or_none() {
-    let (router, a, waker) = (router(), session("a"), Arc::default());
+    let router = router();
+    let a = session("a");
+    let waker = Arc::default();
     for (id, filter) in [(1, "x/#"), (2, "x/+"), (3, "x/y")] {
         subscribe(&router, &a, filter, QoS::AtLeastOnce, Some(id));
     }
@@ -184,7 +187,8 @@ fn routed_message_is_queued_for_all_subscriptions_of_a_session_or_none() {
 
 #[test]
 fn copies_and_identifiers_are_bounded() {
-    let (router, a) = (router(), session("a"));
+    let router = router();
+    let a = session("a");
     for id in 1..=256 {
         let level = |bit: u32| if (id >> bit) & 1 == 0 { "x" } else { "+" };
         let filter = (0..8).map(level).collect::<Vec<_>>().join("/");
@@ -267,7 +271,8 @@ fn total_subscriptions_are_bounded() {
 #[test]
 fn route_waits_only_for_qos_1_copies() {
     let router = router();
-    let (a, b) = (session("a"), session("b"));
+    let a = session("a");
+    let b = session("b");
     subscribe(&router, &a, "x", QoS::AtLeastOnce, None);
     subscribe(&router, &b, "x", QoS::AtMostOnce, None);
     let waker = Arc::default();

@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn change_before_or_after_the_wait_requests_one_retry() {
-        let (waiting_sinks, sink) = (WaitingSinks::default(), Arc::<SinkWaker>::default());
+        let waiting_sinks = WaitingSinks::default();
+        let sink = Arc::<SinkWaker>::default();
         let version = waiting_sinks.version();
         waiting_sinks.wait(version, &sink);
         assert!(!sink.take_retry());

@@ -123,7 +123,8 @@ impl Reservation {
     pub(crate) fn set_unfinished(&mut self, bytes: usize) {
         let bytes = charge(bytes);
         if bytes != self.unfinished {
-            let (total, old) = (&self.budget.unfinished, self.unfinished);
+            let total = &self.budget.unfinished;
+            let old = self.unfinished;
             total.fetch_add(bytes, Ordering::Relaxed);
             total.fetch_sub(old, Ordering::Relaxed);
             self.unfinished = bytes;
@@ -142,7 +143,8 @@ impl Reservation {
     /// Records the bytes in use, even above the limit. Check [`MemoryBudget::is_exhausted`]
     /// afterwards.
     pub(crate) fn set(&mut self, bytes: usize) {
-        let (old, new) = (charge(self.bytes), charge(bytes));
+        let old = charge(self.bytes);
+        let new = charge(bytes);
         if new > old {
             self.budget.quota.add(new - old);
         } else if new < old {
@@ -193,7 +195,8 @@ impl QueueReservation {
         let mut payload_reservation = PayloadReservation::default();
         if referenced > FREE_BYTES {
             let extra = charge(new) - charge(self.overhead.bytes);
-            let (budget, is_only_message) = (&self.overhead.budget, self.referenced == 0);
+            let budget = &self.overhead.budget;
+            let is_only_message = self.referenced == 0;
             let share = charge(self.referenced + message.cost().min(LARGE_BYTES));
             let reserve = |content| budget.reserve(extra + content, share, is_only_message);
             payload_reservation = message.charge.acquire(budget, content, reserve)?;
@@ -364,7 +367,8 @@ mod tests {
         drop(last);
         assert_eq!(budget.quota.used(), 0);
         // A slow queue's fair share includes payloads that other queues also reference.
-        let (mut fast, mut slow) = (budget.queue_reservation(), budget.queue_reservation());
+        let mut fast = budget.queue_reservation();
+        let mut slow = budget.queue_reservation();
         let taken = (0..100).map(|_| {
             let message = message(100 * KIB);
             let _reserved = fast.try_reserve(&message);

@@ -388,7 +388,8 @@ impl OutboundQueue {
             ClientState::Online | ClientState::Ended => (0, 0),
         };
         let count = self.unacked + others;
-        let (used, max) = (self.unacked_bytes + other_bytes, self.limits.bytes);
+        let used = self.unacked_bytes + other_bytes;
+        let max = self.limits.bytes;
         // A client that keeps up does not miss a large message because small ones are ahead of it.
         count < self.limits.messages
             && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))

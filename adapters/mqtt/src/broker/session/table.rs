@@ -341,7 +341,8 @@ impl SessionTable {
         offline: OfflineDeadlines,
         expiry_secs: u32,
     ) {
-        let (session, now) = (client_handle.session(), Instant::now());
+        let session = client_handle.session();
+        let now = Instant::now();
         session.set_persistent(true);
         session.stall();
         let mut next = offline.next_deadline();
@@ -499,7 +500,8 @@ impl SessionTable {
     /// the store.
     pub(crate) fn end_all(&self) {
         for stripe in &self.stripes {
-            let (mut ended, mut wills) = (Vec::new(), Vec::new());
+            let mut ended = Vec::new();
+            let mut wills = Vec::new();
             let _batch = self.journal().atomic_batch();
             let mut stripe = stripe.lock();
             let mut transient = Vec::new();

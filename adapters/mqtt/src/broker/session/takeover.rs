@@ -138,7 +138,9 @@ impl SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         let on_disconnect = std::mem::take(&mut self.on_disconnect);
-        let (sessions, key, client_handle) = (&self.sessions, &self.key, &self.client_handle);
+        let sessions = &self.sessions;
+        let key = &self.key;
+        let client_handle = &self.client_handle;
         match std::mem::replace(&mut self.state, GuardState::Confirmed) {
             GuardState::Confirmed => sessions.release(key, client_handle, on_disconnect),
             GuardState::Unconfirmed(None) => {

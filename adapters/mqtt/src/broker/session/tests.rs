@@ -464,7 +464,8 @@ fn congested_queue_wakes_the_driver_immediately() {
         let copy = MessageCopy::new(crate::broker::router::test_message("t"), QoS::AtLeastOnce);
         session.enqueue(copy, None, Some(wakes)).0
     };
-    let (mut slow, mut other) = (WakeList::default(), WakeList::default());
+    let mut slow = WakeList::default();
+    let mut other = WakeList::default();
     assert_eq!(enqueue(&mut slow), EnqueueResult::Queued);
     assert_eq!(enqueue(&mut other), EnqueueResult::Queued);
     assert_eq!(wake_count.0.load(Ordering::Relaxed), 0);

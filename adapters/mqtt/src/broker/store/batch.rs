@@ -76,7 +76,8 @@ impl RowBatch {
         bodies: &mut BodyRefCounts,
         clock: &StoreClock,
     ) -> (Self, RefCountDeltas) {
-        let (mut rows, mut deltas) = (Self::default(), RefCountDeltas::default());
+        let mut rows = Self::default();
+        let mut deltas = RefCountDeltas::default();
         let mut queued = Vec::new();
         let mut released = Vec::new();
         for (row_id, entry) in changes {
@@ -132,7 +133,8 @@ impl RowBatch {
         deltas: &mut RefCountDeltas,
         clock: &StoreClock,
     ) {
-        let (mut seen, mut shared) = (HashSet::new(), HashSet::new());
+        let mut seen = HashSet::new();
+        let mut shared = HashSet::new();
         for (_, copy) in &queued {
             let message = Arc::as_ptr(&copy.message);
             if !seen.insert(message) {

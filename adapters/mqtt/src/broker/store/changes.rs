@@ -380,7 +380,8 @@ impl PendingChanges {
         rejected: bool,
         wakers: &mut PendingWakers,
     ) {
-        let (mut moved, mut linked) = (Vec::new(), Vec::new());
+        let mut moved = Vec::new();
+        let mut linked = Vec::new();
         for (row, old) in changes {
             let disk = if rejected {
                 old.disk

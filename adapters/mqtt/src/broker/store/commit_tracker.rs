@@ -138,7 +138,9 @@ mod tests {
     #[test]
     fn position_commits_only_after_all_earlier_ones() {
         let mut tracker = CommitTracker::default();
-        let (a, b, c) = (tracker.next(), tracker.next(), tracker.next());
+        let a = tracker.next();
+        let b = tracker.next();
+        let c = tracker.next();
         assert!(!is_committed(&mut tracker, a));
         mark_done(&mut tracker, b);
         assert!(
@@ -167,7 +169,9 @@ mod tests {
         let waker = Waker::from(Arc::clone(&count));
         let cx = Context::from_waker(&waker);
         let mut tracker = CommitTracker::default();
-        let (a, b, c) = (tracker.next(), tracker.next(), tracker.next());
+        let a = tracker.next();
+        let b = tracker.next();
+        let c = tracker.next();
         let mut registered = 0;
         for position in [c, b, b, c] {
             assert!(tracker.poll(position, 7, &mut registered, &cx).is_pending());

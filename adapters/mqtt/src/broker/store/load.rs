@@ -242,7 +242,8 @@ impl StoreScanner<'_> {
         &mut self,
         table: Table,
     ) -> Result<Vec<(Bytes, T)>, StoreError> {
-        let (mut range, mut found) = (table.all(), Vec::new());
+        let mut range = table.all();
+        let mut found = Vec::new();
         while let Some(rows) = self.page(&mut range).await? {
             found.extend(rows);
         }
@@ -263,7 +264,8 @@ impl StoreScanner<'_> {
         table: Table,
     ) -> Result<(BTreeMap<Bytes, T>, HashSet<Bytes>), StoreError> {
         let mut rows: BTreeMap<_, _> = self.table(table).await?.into_iter().collect();
-        let (mut range, mut with_spare) = (Table::Spare.all(), HashSet::new());
+        let mut range = Table::Spare.all();
+        let mut with_spare = HashSet::new();
         loop {
             let spares = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let Some((last, _)) = spares.last() else {

@@ -10,7 +10,8 @@ use crate::broker::auth::ClientLogin;
 
 impl<'a> PublisherRow<'a> {
     pub(crate) fn new(login: &'a ClientLogin) -> Self {
-        let (identity, session_ref) = (&login.identity, &login.session_ref);
+        let identity = &login.identity;
+        let session_ref = &login.session_ref;
         let claims = identity.claims();
         Self {
             listener: Cow::Borrowed(&session_ref.listener),

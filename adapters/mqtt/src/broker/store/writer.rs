@@ -328,7 +328,8 @@ impl StoreWriter {
             let value = encode_row(&key, &heartbeat);
             batch.put(key, value);
         }
-        let (started, rows) = (Instant::now(), batch.len());
+        let started = Instant::now();
+        let rows = batch.len();
         let written = write(&*self.store, batch.into_batch()).await;
         let mut wakers = PendingWakers::default();
         let mut state = self.state.lock();

@@ -30,7 +30,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             // subscribed with identifiers. They would hide the copy from other routes.
             publish.properties.subscription_ids = std::iter::empty().collect();
         }
-        let (metrics, qos) = (&self.session.metrics, publish.qos);
+        let metrics = &self.session.metrics;
+        let qos = publish.qos;
         if self.stopping {
             // The broker keeps an unacknowledged message for the next run.
             if qos == QoS::AtMostOnce {
@@ -108,7 +109,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         } else if routed.disposition == Disposition::Unmatched {
             self.unmatched += 1;
             if self.unmatched.is_power_of_two() {
-                let (topic, count) = (publish.topic.as_str(), self.unmatched);
+                let topic = publish.topic.as_str();
+                let count = self.unmatched;
                 warn!(topic, count, "discarded messages that match no route");
             }
         }

@@ -42,8 +42,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 None => {
                     // Keep queueing while the next message waits for the store, so that new
                     // messages share its commit.
-                    let (capacity, max_qos) =
-                        (self.session.outbox.free_slots(), self.granted.max_qos);
+                    let capacity = self.session.outbox.free_slots();
+                    let max_qos = self.granted.max_qos;
                     match self.session.endpoints.next(cx, capacity, max_qos, self.now) {
                         Some((publish, pending)) if publish.qos == QoS::AtMostOnce => {
                             self.send_qos0(publish, pending);
@@ -78,7 +78,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
 
     /// Writes the next message of the outbox, or removes it if it cannot be sent.
     fn send(&mut self, mut publish: Publish) -> Result<(), CloseReason> {
-        let (qos, dup, now) = (publish.qos, publish.dup, self.now);
+        let qos = publish.qos;
+        let dup = publish.dup;
+        let now = self.now;
         let next = self.session.outbox.next_item();
         let expires_at = next.and_then(|sent| sent.expires_at);
         if !dup && expires_at.is_some_and(|at| at <= now) {
@@ -191,7 +193,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 {
                     session.record_sent(&publish, pending.via(), self.now);
                 }
-                let (copies, dropped) = (1, 0);
+                let copies = 1;
+                let dropped = 0;
                 (
                     PublishResult::Ok,
                     Outcome::Published { copies, dropped },

@@ -64,7 +64,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             Some(_) => SetMembership::Possible,
         };
         let (novelty, via) = session.retained.received(publish, membership, self.now);
-        let (mut uncertain, held) = (session.uncertain.iter(), &session.endpoints.sinks.held);
+        let mut uncertain = session.uncertain.iter();
+        let held = &session.endpoints.sinks.held;
         match novelty {
             Novelty::Unchanged => session.metrics.retained_known.add(1),
             Novelty::New | Novelty::Changed
@@ -117,7 +118,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Completes the retained set, if this PINGRESP ends it. With `retain_sync`, forwards the
     /// deletion of the retained messages that have disappeared.
     pub(super) fn on_pingresp(&mut self) {
-        let (session, subscriber) = (&mut *self.session, &self.subscriber);
+        let session = &mut *self.session;
+        let subscriber = &self.subscriber;
         let removed = session.retained.on_pingresp(|id, topic| {
             subscriber.status_of_set(id, topic) == Some(SubscriptionStatus::Granted)
         });

@@ -107,7 +107,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             });
         }
         self.is_broker_slow = true;
-        let (broker, in_flight) = (&session.broker.name, session.outbox.on_wire());
+        let broker = &session.broker.name;
+        let in_flight = session.outbox.on_wire();
         warn!(
             in_flight,
             "broker is connected but does not acknowledge messages"
@@ -151,10 +152,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
         let session = &mut *self.session;
         let reason = is_blocked.then(|| {
-            let (broker, routes) = (
-                &session.broker.name,
-                session.endpoints.sources.waiting_routes(),
-            );
+            let broker = &session.broker.name;
+            let routes = session.endpoints.sources.waiting_routes();
             warn!(
                 routes,
                 "stopped receiving from the broker, which may discard messages beyond its queue \

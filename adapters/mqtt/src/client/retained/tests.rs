@@ -26,7 +26,8 @@ fn finish_set(retained: &mut RetainedTracker) -> Vec<TopicName> {
 /// Changed values and live repetitions are forwarded.
 #[tokio::test(start_paused = true)]
 async fn unchanged_retained_value_is_a_duplicate() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     assert!(!retained.is_duplicate(&publish("a", "1", true), now));
     assert!(finish_set(&mut retained).is_empty());
@@ -43,7 +44,8 @@ async fn unchanged_retained_value_is_a_duplicate() {
 /// MQTT 3.1.1 clears the RETAIN flag on live messages.
 #[tokio::test(start_paused = true)]
 async fn value_that_arrived_live_is_a_duplicate_in_the_next_set() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     retained.is_duplicate(&publish("a", "1", true), now);
     finish_set(&mut retained);
@@ -54,7 +56,8 @@ async fn value_that_arrived_live_is_a_duplicate_in_the_next_set() {
 
 #[tokio::test(start_paused = true)]
 async fn topics_deleted_during_an_outage_are_reported() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     for topic in ["a", "b", "c"] {
         retained.is_duplicate(&publish(topic, "1", true), now);
@@ -75,7 +78,8 @@ async fn topics_deleted_during_an_outage_are_reported() {
 /// A PINGRESP ends the set only if it confirms an uninterrupted quiet period.
 #[tokio::test(start_paused = true)]
 async fn slow_set_reports_no_missing_topics() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     for topic in ["a", "b"] {
         retained.is_duplicate(&publish(topic, "1", true), now);
@@ -98,7 +102,8 @@ async fn slow_set_reports_no_missing_topics() {
 
 #[tokio::test(start_paused = true)]
 async fn value_restored_during_an_outage_is_forwarded() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     retained.is_duplicate(&publish("a", "off", true), now);
     finish_set(&mut retained);
@@ -109,7 +114,8 @@ async fn value_restored_during_an_outage_is_forwarded() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_or_redelivered_values_are_not_duplicates() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     retained.is_duplicate(&publish("a", "1", true), now);
     retained.forget(&publish("a", "1", true));
@@ -129,7 +135,8 @@ async fn dropped_or_redelivered_values_are_not_duplicates() {
 
 #[tokio::test(start_paused = true)]
 async fn live_repetition_is_forwarded_and_does_not_extend_the_set() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     retained.start_set(now);
     retained.is_duplicate(&publish("a", "1", true), now);
     finish_set(&mut retained);
@@ -145,7 +152,8 @@ async fn live_repetition_is_forwarded_and_does_not_extend_the_set() {
 
 #[tokio::test(start_paused = true)]
 async fn each_subscription_has_its_own_set() {
-    let (mut retained, now) = (RetainedTracker::default(), Instant::now());
+    let mut retained = RetainedTracker::default();
+    let now = Instant::now();
     let copy = |id| {
         let mut publish = publish("a", "1", true);
         let id = SubscriptionId::new(id).unwrap();

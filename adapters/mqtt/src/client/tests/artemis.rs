@@ -93,7 +93,8 @@ async fn edited_filter_is_unsubscribed_after_its_backlog() {
 async fn steady_traffic_does_not_keep_a_removed_filter_subscribed() {
     let store = store_with(&["a/1"]).await;
     let (mut fixture, _probes) = start(&store, &["a/#"]).await;
-    let (mut peer, started) = (accept(&mut fixture, true).await, Instant::now());
+    let mut peer = accept(&mut fixture, true).await;
+    let started = Instant::now();
     // This has the load of 500 small messages per second.
     let payload = "x".repeat(9 * 512);
     for id in (1..=WINDOW).cycle() {
@@ -179,7 +180,8 @@ async fn withdrawn_permission_is_recognized_after_a_crash() {
         (ReasonCode::NotAuthorized, Outcome::Uncertain),
     ] {
         let route_table = MemoryRouteTable::new();
-        let (out, sinks) = (route_table.add_egress("out", 8), vec![sink("out", 1)]);
+        let out = route_table.add_egress("out", 8);
+        let sinks = vec![sink("out", 1)];
         let mut fixture =
             Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks).await;
         let mut peer = accept(&mut fixture, true).await;
@@ -205,14 +207,17 @@ async fn topic_aliases_are_used_in_neither_direction() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_for_the_backlog_is_limited_at_an_unknown_broker() {
-    let (store, route_table) = (store_with(&["old"]).await, MemoryRouteTable::new());
+    let store = store_with(&["old"]).await;
+    let route_table = MemoryRouteTable::new();
     route_table.add_ingress("in", Outcome::Receipt);
-    let (mut broker, sources) = (broker(), vec![source("in", "a", 1)]);
+    let mut broker = broker();
+    let sources = vec![source("in", "a", 1)];
     broker.options.mqtt.version = VersionChoice::V311;
     broker.options.mqtt.receive_maximum = Count::new(4);
     let mut fixture =
         Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
-    let (mut peer, started) = (fixture.accept_connection(true).await, Instant::now());
+    let mut peer = fixture.accept_connection(true).await;
+    let started = Instant::now();
     let payload = "x".repeat(2048);
     loop {
         peer.publish("a", &payload, QoS::AtLeastOnce, 1).await;

@@ -59,7 +59,8 @@ async fn poison_message_is_dead_lettered_and_the_rest_arrive_in_order() {
             vec![sink("out", qos)],
         );
         let _source = feed(&route_table, "out", &["1", "poison", "2", "3"]);
-        let (mut peer, mut arrived) = (fixture.accept_connection(false).await, Vec::new());
+        let mut peer = fixture.accept_connection(false).await;
+        let mut arrived = Vec::new();
         while arrived.len() < 3 {
             match peer.next().await.unwrap() {
                 Packet::Publish(publish) if publish.payload == "poison" => {
@@ -298,10 +299,8 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
             VersionChoice::V5 => envelope(payload, payload),
             _ => envelope("a", payload),
         });
-        let (_source, start) = (
-            feed_envelopes(&route_table, "out", messages),
-            Instant::now(),
-        );
+        let _source = feed_envelopes(&route_table, "out", messages);
+        let start = Instant::now();
         for _ in 0..180 {
             let mut publish = peer.expect_publish().await;
             while publish.payload == "denied" {
@@ -456,7 +455,8 @@ async fn each_route_gets_a_backlog_once_across_configuration_changes() {
         (&[("a", "p/7/#"), ("c", "p/#")], ["p/7/#", "p/#"], &[1, 1]),
     ] {
         let route_table = MemoryRouteTable::new();
-        let (mut probes, mut sources) = (Vec::new(), Vec::new());
+        let mut probes = Vec::new();
+        let mut sources = Vec::new();
         for (name, filter) in routes {
             probes.push(route_table.add_ingress(name, Outcome::Receipt));
             sources.push(source(name, filter, 1));
@@ -591,7 +591,8 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
         let _out = route_table.add_egress("out", 8);
         let mut broker = broker();
         broker.options.mqtt.no_local = no_local;
-        let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
+        let sources = vec![source("in", "a/#", 1)];
+        let sinks = vec![sink("out", 1)];
         let mut fixture =
             Fixture::start_with_store(&store, broker, route_table, sources, sinks).await;
         let mut peer = fixture.accept_connection(true).await;

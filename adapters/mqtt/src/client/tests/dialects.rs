@@ -35,7 +35,8 @@ async fn falls_back_until_the_broker_accepts_and_remembers_the_result() {
         "3.1",
     ];
     for sends_connack in [true, false] {
-        let (mut fixture, mut seen) = (bridge(VersionChoice::Auto), Vec::new());
+        let mut fixture = bridge(VersionChoice::Auto);
+        let mut seen = Vec::new();
         loop {
             let (_, mut peer) = fixture.next_dial().await;
             seen.push(describe(&peer.expect_connect().await));

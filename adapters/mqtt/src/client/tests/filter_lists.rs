@@ -57,10 +57,8 @@ async fn message_matching_several_filters_is_forwarded_once() {
 #[tokio::test(start_paused = true)]
 async fn the_backlog_of_an_older_filter_survives_adding_one_and_a_restart() {
     for [old, new] in [["plant/#", "+/alarm"], ["+/alarm", "plant/#"]] {
-        let (store, route_table) = (
-            Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
-            MemoryRouteTable::new(),
-        );
+        let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+        let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         let start = async |filters: &[&str]| {
             Fixture::start_with_store(
@@ -112,7 +110,8 @@ async fn a_refused_filter_does_not_hide_the_copies_of_another() {
             Vec::new(),
         );
         let mut peer = fixture.accept_connection(false).await;
-        let (first, second) = (peer.expect_subscribe().await, peer.expect_subscribe().await);
+        let first = peer.expect_subscribe().await;
+        let second = peer.expect_subscribe().await;
         peer.suback(&first, vec![ReasonCode::GrantedQos1]).await;
         deliver(&mut peer, "plant/alarm", &[granted]).await;
         peer.suback(&second, vec![ReasonCode::NotAuthorized]).await;

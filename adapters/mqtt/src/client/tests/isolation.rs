@@ -116,7 +116,8 @@ fn edited_route_stays_in_its_session() {
 
 /// Starts a process with these routes. Returns their probes too.
 async fn start(store: &Arc<MemoryStore>, routes: &str) -> (Fixture, Vec<IngressProbe>) {
-    let (route_table, sources) = (MemoryRouteTable::new(), sources(routes));
+    let route_table = MemoryRouteTable::new();
+    let sources = sources(routes);
     route_table.store_dead_letters();
     let add =
         |source: &BrokerSource| route_table.add_ingress(source.route.id.as_str(), Outcome::Receipt);
@@ -407,7 +408,8 @@ async fn lost_store_leaves_no_subscription_in_two_sessions() {
 async fn routes_share_a_session_if_the_broker_allows_one_per_login() {
     for is_taken_over in [false, true] {
         let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-        let (route_table, mut broker) = (MemoryRouteTable::new(), default_broker());
+        let route_table = MemoryRouteTable::new();
+        let mut broker = default_broker();
         broker.common.username = Some("gateway".into());
         route_table.add_ingress("p", Outcome::Receipt);
         let probe = route_table.add_ingress("q", Outcome::Receipt);

@@ -95,7 +95,8 @@ async fn reconnects_without_progress_back_off() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut waits = Vec::new();
     for _ in 0..7 {
-        let (start, outcome) = (Instant::now(), out.push(envelope("a", "1")));
+        let start = Instant::now();
+        let outcome = out.push(envelope("a", "1"));
         let mut peer = fixture.accept_connection(true).await;
         waits.push(start.elapsed().as_millis() / 100);
         peer.expect_publish().await;
@@ -131,7 +132,8 @@ async fn qos_2_messages_complete_across_disconnects() {
         vec![sink("out", 2)],
     );
     let mut peer = fixture.accept_connection(false).await;
-    let (mut publishes, mut disconnects) = (0, 0);
+    let mut publishes = 0;
+    let mut disconnects = 0;
     for n in 0..40 {
         let _source = feed(&route_table, "out", &["x"]);
         // Disconnect before PUBREC, right after it, and before PUBCOMP, on every tenth message.
@@ -190,7 +192,8 @@ async fn unresponsive_broker_triggers_a_reconnect() {
 async fn skipped_acknowledgement_is_a_stall_after_20_s() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut peer = fixture.accept_connection(false).await;
-    let (skipped, _next) = (out.push(envelope("a", "1")), out.push(envelope("a", "2")));
+    let skipped = out.push(envelope("a", "1"));
+    let _next = out.push(envelope("a", "2"));
     peer.expect_publish().await;
     let second = peer.expect_publish().await;
     peer.acknowledge(&second).await;
@@ -319,7 +322,8 @@ async fn overload_and_our_own_disconnects_make_no_poison_message() {
         route_table.add_route("out", RouteSettings::default());
         route_table.store_dead_letters();
         route_table.add_ingress("in", Outcome::Receipt);
-        let (sources, sinks) = (vec![source("in", "b", 1)], vec![sink("out", 1)]);
+        let sources = vec![source("in", "b", 1)];
+        let sinks = vec![sink("out", 1)];
         let mut fixture = Fixture::start(broker(), route_table.clone(), sources, sinks);
         let _source = feed(&route_table, "out", &["good"]);
         for _ in 0..12 {

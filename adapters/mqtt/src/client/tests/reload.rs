@@ -162,11 +162,10 @@ async fn the_first_route_of_a_broker_starts_a_stored_session() {
 
 #[tokio::test(start_paused = true)]
 async fn re_added_broker_restores_its_stored_session() {
-    let (store, route_table) = (
-        Arc::new(MemoryStore::new(1 << 16, 1 << 24)),
-        MemoryRouteTable::new(),
-    );
-    let (cx, name) = (context(&route_table, Some(&store)), "b".into());
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let route_table = MemoryRouteTable::new();
+    let cx = context(&route_table, Some(&store));
+    let name = "b".into();
     let (mut first, lease) = lease_broker(&cx, &name).await.unwrap().unwrap();
     first.session("b", "gw").0.save_session(Vec::new());
     let error = lease_broker(&cx, &name).await.unwrap_err();

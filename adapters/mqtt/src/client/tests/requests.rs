@@ -218,7 +218,8 @@ async fn request_routes_fail_on_a_v311_broker() {
     let _out = route_table.add_egress("devices", 8);
     let mut broker = broker();
     broker.options.mqtt.version = VersionChoice::V311;
-    let (sources, sinks) = (vec![request_source("ask")], vec![request_sink("devices")]);
+    let sources = vec![request_source("ask")];
+    let sinks = vec![request_sink("devices")];
     let mut fixture = Fixture::start(broker, route_table, sources, sinks);
     let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;

@@ -79,14 +79,16 @@ async fn resent_value_neither_repeats_nor_overwrites_what_the_broker_has() {
     let reverse = mirror(&route_table);
     reverse.request_resync();
     let out = route_table.add_egress("out", 8);
-    let (sources, sinks) = (vec![source("in", "#", 1)], vec![sink("out", 1)]);
+    let sources = vec![source("in", "#", 1)];
+    let sinks = vec![sink("out", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, sinks);
     let handle = fixture.route_table.source(&"out".into()).unwrap();
     let mut requests = handle.resync_requests();
     for _restart in 0..2 {
         let mut peer = fixture.accept_connection(false).await;
         requests.next().await;
-        let (older, missing) = (out.push(resent("a", "old")), out.push(resent("b", "1")));
+        let older = out.push(resent("a", "old"));
+        let missing = out.push(resent("b", "1"));
         peer.expect_idle().await;
         peer.write(&retained("a", "new")).await;
         let publish = peer.expect_publish().await;

@@ -269,10 +269,8 @@ async fn a_long_topic_and_many_properties_reach_the_route() {
 #[tokio::test(start_paused = true)]
 async fn blocked_route_with_large_messages_does_not_block_others() {
     let route_table = MemoryRouteTable::new();
-    let (full, free) = (
-        route_table.add_ingress("full", Outcome::Receipt),
-        route_table.add_ingress("free", Outcome::Receipt),
-    );
+    let full = route_table.add_ingress("full", Outcome::Receipt);
+    let free = route_table.add_ingress("free", Outcome::Receipt);
     full.stall();
     let out = route_table.add_egress("out", 8);
     let sources = vec![source("full", "full", 1), source("free", "free", 1)];

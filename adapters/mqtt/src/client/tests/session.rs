@@ -77,7 +77,8 @@ async fn connections_share_the_routes_and_have_distinct_client_ids() {
     let mut broker = broker();
     broker.options.mqtt.connections = Count::new(2);
     let config = config(broker, sources, Vec::new());
-    let (cx, starter) = (route_table.context(), mpsc::channel(1).0);
+    let cx = route_table.context();
+    let starter = mpsc::channel(1).0;
     let (_, connections) =
         MqttClient::with_connections(&config, &cx, None, starter, || Tcp).unwrap();
     let mut seen = Vec::new();
@@ -121,10 +122,8 @@ async fn lost_session_is_resubscribed_and_counted() {
 #[tokio::test(start_paused = true)]
 async fn rejected_filter_fails_only_its_route() {
     let route_table = MemoryRouteTable::new();
-    let (good, bad) = (
-        route_table.add_ingress("good", Outcome::Receipt),
-        route_table.add_ingress("bad", Outcome::Receipt),
-    );
+    let good = route_table.add_ingress("good", Outcome::Receipt);
+    let bad = route_table.add_ingress("bad", Outcome::Receipt);
     let sources = vec![source("good", "g", 1), source("bad", "b", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
     let (_, mut peer) = fixture.next_dial().await;

@@ -27,7 +27,8 @@ fn success(packet_id: crate::codec::PacketId) -> Ack {
 /// across any number of crashes.
 #[tokio::test(start_paused = true)]
 async fn qos_2_identifiers_are_durable_before_pubrec() {
-    let (store, route_table) = (store(), MemoryRouteTable::new());
+    let store = store();
+    let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let start = async || {
         let sources = vec![source("in", "#", 2)];
@@ -76,13 +77,12 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
         Fixture::start_with_store(&store, broker(), route_table.clone(), Vec::new(), sinks).await
     };
     let route_table = MemoryRouteTable::new();
-    let (one, two) = (
-        route_table.add_egress("one", 8),
-        route_table.add_egress("two", 8),
-    );
+    let one = route_table.add_egress("one", 8);
+    let two = route_table.add_egress("two", 8);
     let mut fixture = start(&route_table).await;
     let mut peer = fixture.accept_connection(false).await;
-    let (mut ids, mut outcomes) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut outcomes = Vec::new();
     for (out, payload) in [(&one, "1"), (&two, "2"), (&two, "3")] {
         outcomes.push(out.push(envelope("a", payload)));
         ids.push(peer.expect_publish().await.packet_id.unwrap());
@@ -93,10 +93,8 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
 
     for session_present in [true, true, false] {
         let route_table = MemoryRouteTable::new();
-        let (one, _two) = (
-            route_table.add_egress("one", 8),
-            route_table.add_egress("two", 8),
-        );
+        let one = route_table.add_egress("one", 8);
+        let _two = route_table.add_egress("two", 8);
         let mut fixture = start(&route_table).await;
         let mut peer = fixture.accept_connection(session_present).await;
         let mut seen = Vec::new();
@@ -149,10 +147,8 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
 async fn restart_does_not_resend_messages_that_the_source_redelivers() {
     let store = store();
     let route_table = MemoryRouteTable::new();
-    let (one, two) = (
-        route_table.add_egress("one", 8),
-        route_table.add_egress("two", 8),
-    );
+    let one = route_table.add_egress("one", 8);
+    let two = route_table.add_egress("two", 8);
     let sinks = || vec![sink("one", 1), sink("two", 2)];
     let mut fixture =
         Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks()).await;
@@ -311,7 +307,8 @@ async fn crash_loses_messages_queued_for_a_disconnected_broker() {
 #[tokio::test(start_paused = true)]
 async fn in_flight_messages_of_a_removed_broker_are_deleted_from_the_store() {
     for (is_removed, expected_rows) in [(true, ""), (false, "Q")] {
-        let (store, route_table) = (store(), MemoryRouteTable::new());
+        let store = store();
+        let route_table = MemoryRouteTable::new();
         let out = route_table.add_egress("out", 8);
         let sinks = vec![sink("out", 1)];
         let mut fixture =

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn only_the_oldest_topics_are_forgotten() {
-        let (mut accepted, max) = (AcceptedTopics::default(), MAX_TOPICS as u64);
+        let mut accepted = AcceptedTopics::default();
+        let max = MAX_TOPICS as u64;
         for topic in 0..=2 * max {
             accepted.record_accepted(topic, 0);
         }

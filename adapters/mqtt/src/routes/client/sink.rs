@@ -413,7 +413,8 @@ impl BrokerSinks {
     /// Returns the outcome of a message that was in flight when an MQTT 3.1.1 connection ended,
     /// which is that version's only way to refuse one.
     pub(crate) fn on_lost(&mut self, pending: &PendingDelivery) -> Outcome {
-        let (topic, attempt) = (pending.topic_hash, pending.delivery.attempt);
+        let topic = pending.topic_hash;
+        let attempt = pending.delivery.attempt;
         let bytes = pending.delivery.envelope.payload.len();
         let may_be_outage = self.accepted.record_lost(topic, bytes, attempt == 0);
         // Only a suspect is sent alone.

@@ -269,7 +269,8 @@ impl BrokerRouteSource {
         routed: &mut RoutingResult,
         request_routes: &mut RequestRoutes,
     ) {
-        let (publish, route) = (incoming.publish, &self.config.route);
+        let publish = incoming.publish;
+        let route = &self.config.route;
         routed.disposition = routed.disposition.max(Disposition::Accepted);
         if self.resync.forwarding(incoming) == Forwarding::Skip {
             return;
@@ -321,7 +322,8 @@ impl BrokerRouteSource {
         let publish = incoming.publish;
         // The gateway does not publish replies to `$` topics, which belong to the broker.
         let is_allowed = |requester: &Requester| {
-            let (topic, route) = (requester.response_topic(), &self.config.route);
+            let topic = requester.response_topic();
+            let route = &self.config.route;
             let address = topic.as_str();
             !topic.is_reserved() && route.check_reply_address(address, address).is_ok()
         };
@@ -353,7 +355,8 @@ impl BrokerRouteSource {
         shared: &SourceShared,
         is_orphan: bool,
     ) {
-        let (publish, route) = (incoming.publish, &self.config.route);
+        let publish = incoming.publish;
+        let route = &self.config.route;
         let topic = self.topics.get(&publish.topic);
         let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
         let mapped = MappedProperties {
@@ -373,7 +376,8 @@ impl BrokerRouteSource {
         if let Some(via) = &incoming.via {
             envelope.via = via.clone();
         }
-        let (bytes, limit) = (publish.payload.len(), route.max_message_bytes);
+        let bytes = publish.payload.len();
+        let limit = route.max_message_bytes;
         if let Some(defect) = incoming.defect {
             let (cause, reason) = defect.describe(limit);
             self.handle.reject(tag, envelope, cause, reason);
@@ -632,10 +636,8 @@ impl BrokerSources {
     /// filters.
     fn find_routes(&mut self, publish: &Publish) -> bool {
         self.matches.clear();
-        let (ids, topic) = (
-            publish.properties.subscription_ids.as_slice(),
-            &publish.topic,
-        );
+        let ids = publish.properties.subscription_ids.as_slice();
+        let topic = &publish.topic;
         let filters = |index: usize| &self.sources[index].filters;
         let matching = (0..self.sources.len()).filter(|index| filters(*index).matches(topic));
         let moved = |id: Option<SubscriptionId>| {

@@ -37,7 +37,8 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
         ClientEvent::Connected => ("connected", None),
         ClientEvent::Disconnected(cause) => ("disconnected", Some(cause.as_str())),
     };
-    let (session, client_id) = (client.session_ref(), &*client.session().key().client_id);
+    let session = client.session_ref();
+    let client_id = &*client.session().key().client_id;
     let mut level = String::new();
     MQTT.encode(client_id, &mut level);
     // This fails only for a client ID of nearly 64 KiB.
@@ -56,7 +57,8 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
     if let Some(reason) = reason {
         payload["reason"] = reason.into();
     }
-    let (name, payload) = (Topic::new(&MQTT, topic.as_str()), payload.to_string());
+    let name = Topic::new(&MQTT, topic.as_str());
+    let payload = payload.to_string();
     let mut envelope = Envelope::new(name, payload.into(), Instant::now());
     envelope.content_type = Some("application/json".into());
     envelope.session = Some(Arc::clone(session));
@@ -69,7 +71,8 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
             .iter()
             .any(|filter| filter.matches(&topic))
         {
-            let (mut handle, mut envelope) = (source.handle.fork(), envelope.clone());
+            let mut handle = source.handle.fork();
+            let mut envelope = envelope.clone();
             envelope.at_most_once = source.config.qos_cap == 0;
             handle.push(None, envelope);
             let mut cx = Context::from_waker(Waker::noop());

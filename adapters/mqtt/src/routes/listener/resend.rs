@@ -45,7 +45,8 @@ impl RetainedResenders {
 
     /// Starts the tasks of new and edited routes, and stops those of removed routes.
     pub(crate) fn update(&mut self, tasks: &mut JoinSet<()>, stop: &CancellationToken) {
-        let (mut previous, listeners) = (std::mem::take(&mut self.running), (self.listeners)());
+        let mut previous = std::mem::take(&mut self.running);
+        let listeners = (self.listeners)();
         for (source, router) in listeners
             .iter()
             .flat_map(|listener| listener.handlers.sources())
@@ -99,8 +100,11 @@ impl Resender {
     async fn resend(&self, filter: &TopicFilter, earlier: &[TopicFilter]) {
         let mut cursor = RetainedCursor::new(filter);
         loop {
-            let (start, now, mut sent) = (cursor.clone(), Instant::now(), Vec::new());
-            let (retained, listeners) = (self.router.retained(), (self.listeners)());
+            let start = cursor.clone();
+            let now = Instant::now();
+            let mut sent = Vec::new();
+            let retained = self.router.retained();
+            let listeners = (self.listeners)();
             let status = retained.walk(filter, &mut cursor, now, |message, publisher| {
                 let topic = message.topic();
                 if topic.as_bytes().starts_with(b"$SYS/")
@@ -115,7 +119,8 @@ impl Resender {
                 let admitted = self.admit(envelope, filled);
                 admitted.map(|admitted| sent.push(admitted)).is_some()
             });
-            let (mut is_stalled, mut is_complete) = (sent.is_empty(), true);
+            let mut is_stalled = sent.is_empty();
+            let mut is_complete = true;
             for (mut handle, mut acks) in sent {
                 while acks.is_empty() {
                     handle.acks(&mut acks).await;
@@ -155,7 +160,8 @@ impl Resender {
         envelope: Envelope,
         filled: Result<(), HeadersError>,
     ) -> Option<(SourceHandle, Vec<Ack>)> {
-        let (mut handle, mut acks) = (self.source.handle.fork(), Vec::new());
+        let mut handle = self.source.handle.fork();
+        let mut acks = Vec::new();
         match filled {
             Ok(()) => handle.push(Some(0), envelope),
             Err(error) => {

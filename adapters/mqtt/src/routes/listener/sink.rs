@@ -188,7 +188,8 @@ impl Egress {
             }
         });
         if timeout(drain, drained).await.is_err() {
-            let (route, unacknowledged) = (&self.config.route.name, self.in_flight());
+            let route = &self.config.route.name;
+            let unacknowledged = self.in_flight();
             info!(%route, aborted = unacknowledged, "drain timed out with unacknowledged deliveries");
         }
     }
@@ -318,7 +319,8 @@ impl Egress {
     fn release_overdue(&mut self, now: Instant) {
         let mut newest = FxHashMap::default();
         for published in std::mem::take(&mut self.awaiting_subscribers) {
-            let (status, key) = (published.status(), published.delivery.key);
+            let status = published.status();
+            let key = published.delivery.key;
             let is_overdue = published.published_at + OVERDUE_AFTER <= now
                 && published.copies.reliable
                 && status.is_awaited()
@@ -388,7 +390,9 @@ impl Egress {
 
     /// Publishes the received batch. Returns whether a subscriber's queue is filling up.
     fn publish_batch(&mut self) -> bool {
-        let (now, mut wakes, mut should_yield) = (Instant::now(), WakeList::default(), false);
+        let now = Instant::now();
+        let mut wakes = WakeList::default();
+        let mut should_yield = false;
         let mut batch = std::mem::take(&mut self.batch);
         for delivery in batch.drain(..) {
             let route = &self.config.route;
@@ -436,7 +440,8 @@ impl Egress {
         now: Instant,
         wakes: &mut WakeList,
     ) -> bool {
-        let (topic, retained) = (publish.topic.clone(), publish.retain);
+        let topic = publish.topic.clone();
+        let retained = publish.retain;
         let mut earlier = None;
         if !self.overdue.is_empty()
             && let Some(overdue) = self.overdue.remove(&delivery.envelope.id)
@@ -460,7 +465,8 @@ impl Egress {
             }
             earlier = published.settlement;
         }
-        let (route, router) = (&self.config.route, &self.shared.router);
+        let route = &self.config.route;
+        let router = &self.shared.router;
         let message = Arc::new(Message::new(publish, now));
         let mut commit = JournalToken::COMMITTED;
         if retained {
@@ -592,7 +598,8 @@ impl Egress {
         let now = Instant::now();
         if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.warned_at = Some(now);
-            let (route, topic) = (&self.config.route.name, Untrusted(published.topic.as_str()));
+            let route = &self.config.route.name;
+            let topic = Untrusted(published.topic.as_str());
             warn!(%route, ?topic, "message dropped for a subscriber whose queue is full");
         }
     }

@@ -298,7 +298,8 @@ impl PublishHandler for SessionIngress {
         let mut result = DispatchResult::default();
         let mut request_routes = RequestRoutes::default();
         self.for_each_route(publish, serial, now, |input, message| {
-            let (route, bytes) = (input.route(), publish.payload.len());
+            let route = input.route();
+            let bytes = publish.payload.len();
             if publish.retain && route.retain == RetainPolicy::NeverForward {
                 input.discard(bytes, &Outcome::Filtered);
                 result.accepted += 1;

@@ -44,7 +44,8 @@ pub(crate) struct ConsumerSpec {
 impl ConsumerSpec {
     /// Returns `None` unless the source reads a stream.
     pub(crate) fn new(endpoint: &RouteEndSpec<SourceConfig>, gateway: GatewayId) -> Option<Self> {
-        let (config, route) = (&endpoint.config, &endpoint.spec);
+        let config = &endpoint.config;
+        let route = &endpoint.spec;
         Some(Self {
             stream: config.stream.as_deref()?.into(),
             config: config.clone(),
@@ -524,10 +525,8 @@ fn difference(
     if is_ack_pending_ok(pending, spec) {
         return None;
     }
-    let (pending, needed) = (
-        pending.unwrap_or(0),
-        spec.config.batch.as_u32().min(spec.in_flight),
-    );
+    let pending = pending.unwrap_or(0);
+    let needed = spec.config.batch.as_u32().min(spec.in_flight);
     Some(match spec.in_flight {
         1 => format!("max_ack_pending is {pending}, but ordered delivery requires 1"),
         _ => format!("max_ack_pending is {pending}, below the batch size of {needed}"),
@@ -543,7 +542,8 @@ fn to_bound_consumer(
     let waits = backoff.into_iter().flatten().chain(actual.get("ack_wait"));
     let waits = waits.filter_map(Value::as_u64).filter(|wait| *wait > 0);
     let wait = |nanos: Option<u64>| Duration::from_nanos(nanos.unwrap_or(30_000_000_000));
-    let (ack_wait, longest_wait) = (wait(waits.clone().min()), wait(waits.max()));
+    let ack_wait = wait(waits.clone().min());
+    let longest_wait = wait(waits.max());
     if ack_wait < Duration::from_secs(1) {
         // Progress acknowledgements could not be sent often enough.
         let message = "the consumer's ack_wait and backoff intervals must be at least 1 s";

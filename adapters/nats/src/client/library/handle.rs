@@ -99,7 +99,8 @@ impl ClientHandle {
     /// have reached their subscriptions. Returns false if it times out or is denied.
     pub(crate) async fn round_trip(&self, limit: Duration) -> bool {
         let echo = async {
-            let (client, inbox) = (&self.0.client, self.new_inbox());
+            let client = &self.0.client;
+            let inbox = self.new_inbox();
             let Ok(mut reader) = client.subscribe(inbox.clone()).await else {
                 return false;
             };
@@ -115,7 +116,8 @@ impl ClientHandle {
         payload: Bytes,
         reply: Option<String>,
     ) -> Result<(), RequestError> {
-        let (client, subject) = (&self.0.client, subject.as_str().to_owned());
+        let client = &self.0.client;
+        let subject = subject.as_str().to_owned();
         let published = match reply {
             None => client.publish(subject, payload).await,
             Some(reply) => client.publish_with_reply(subject, reply, payload).await,
@@ -173,7 +175,8 @@ impl ClientHandle {
         subject: &str,
         queue: Option<&QueueGroup>,
     ) -> Result<SubscriptionReader, RequestError> {
-        let (client, subject) = (&self.0.client, subject.to_owned());
+        let client = &self.0.client;
+        let subject = subject.to_owned();
         let subscribed = match queue {
             None => client.subscribe(subject).await,
             Some(queue) => client.queue_subscribe(subject, queue.to_string()).await,

@@ -59,7 +59,8 @@ fn sender_id_becomes_nats_msg_id_only_if_allowed() {
     let (from_nats, _) = map(&[("Nats-Msg-Id", "7")]).unwrap();
     let mut from_mqtt = envelope();
     from_mqtt.headers.push("message-id", "7").unwrap();
-    let (plain, as_command) = (["message-id: 7"], ["Nats-Msg-Id: 7"]);
+    let plain = ["message-id: 7"];
+    let as_command = ["Nats-Msg-Id: 7"];
     assert_eq!(encode_lines(&from_nats).unwrap(), as_command);
     assert_eq!(
         encode_lines(&from_mqtt).unwrap(),
@@ -148,10 +149,8 @@ fn server_commands_and_reserved_headers_are_removed() {
 
 #[test]
 fn deletes_are_written_as_the_markers_of_a_bucket() {
-    let (delete, purge) = (
-        ["KV-Operation: DEL"],
-        ["KV-Operation: PURGE", "Nats-Rollup: sub"],
-    );
+    let delete = ["KV-Operation: DEL"];
+    let purge = ["KV-Operation: PURGE", "Nats-Rollup: sub"];
     for (name, value, payload, expected) in [
         ("nats.kv-op", "PUT", "", &[][..]),
         ("nats.kv-op", "DEL", "", &delete),

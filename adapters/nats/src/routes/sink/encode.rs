@@ -53,7 +53,8 @@ impl MessageEncoder {
         &mut self,
         envelope: &Envelope,
     ) -> Result<(Subject, &HeaderList), EncodeFailure> {
-        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = self.route.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));

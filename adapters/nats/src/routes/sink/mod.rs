@@ -49,7 +49,8 @@ pub(crate) fn sink(
     broker: &Broker,
     endpoint: &RouteEndSpec<SinkConfig>,
 ) -> Result<Box<dyn RouteHandler>, RouteTableError> {
-    let (spec, headers) = (&endpoint.spec, &endpoint.config.allow_nats_headers);
+    let spec = &endpoint.spec;
+    let headers = &endpoint.config.allow_nats_headers;
     let config = &SinkSettings {
         route: spec.sink_route(),
         to: endpoint.config.target(spec.route.is_request),

@@ -104,7 +104,8 @@ impl Outbox {
             payload: &envelope.payload,
         };
         if connection.publish(publish).is_err() {
-            let (size, limit) = (publish.size(), connection.max_payload);
+            let size = publish.size();
+            let limit = connection.max_payload;
             let reason = format!(
                 "the message for subject {subject} has {size} bytes with its headers; the \
                  server's max_payload is {limit}"

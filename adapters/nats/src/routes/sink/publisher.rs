@@ -189,7 +189,8 @@ impl Publisher {
     /// Writes unsent messages to core subjects while the write buffer has space.
     fn send_core(&mut self, connection: &mut Connection) {
         let outbox = &mut self.outbox;
-        let (ping, unconfirmed) = (connection.next_ping(), outbox.in_flight.len());
+        let ping = connection.next_ping();
+        let unconfirmed = outbox.in_flight.len();
         while connection.is_writable()
             && let Some(delivery) = outbox.unsent.pop_front()
         {

@@ -166,7 +166,8 @@ impl Requester {
         }
         let (mut subject, mut headers) = self.encoder.encode(envelope)?;
         let (mut expected, window) = Expected::new(self.policy, envelope.accepts_several_replies);
-        let (mut payload, no_headers) = (&envelope.payload[..], HeaderList::new());
+        let mut payload = &envelope.payload[..];
+        let no_headers = HeaderList::new();
         let query;
         if let Some(get_subject) = &self.get_subject {
             query = json!({ "last_by_subj": subject.as_str() }).to_string();

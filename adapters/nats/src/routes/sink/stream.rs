@@ -271,7 +271,8 @@ impl StreamSession {
     }
 
     fn on_error(&mut self, message: &InFlight, error: &ApiError, outbox: &mut Outbox) {
-        let (stream, subject) = (&self.options.name, message.subject.as_str());
+        let stream = &self.options.name;
+        let subject = message.subject.as_str();
         let is_not_captured =
             |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
         let (outcome, reason) = match error {
@@ -361,7 +362,8 @@ impl StreamSession {
         let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
             return;
         };
-        let (next_ping, now) = (connection.next_ping(), Instant::now());
+        let next_ping = connection.next_ping();
+        let now = Instant::now();
         match self.window.on_tick(oldest, self.next_token, next_ping, now) {
             None => {}
             Some(StallAction::Ping) => {
@@ -409,7 +411,8 @@ fn classify(error: &ApiError) -> Outcome {
 
 /// Returns how much a stream can accept before it rejects messages.
 fn free_capacity(info: &Value) -> Capacity {
-    let (config, state) = (&info["config"], &info["state"]);
+    let config = &info["config"];
+    let state = &info["state"];
     if config["discard"] != "new" {
         return Capacity::UNLIMITED;
     }
@@ -434,7 +437,8 @@ mod tests {
 
     #[test]
     fn only_errors_about_the_message_reject_it() {
-        let (rejected, too_large) = (Refusal::Rejected, Refusal::TooLarge);
+        let rejected = Refusal::Rejected;
+        let too_large = Refusal::TooLarge;
         for (status, number, description, refusal) in [
             (503, 10077, "maximum messages exceeded", None),
             (503, 10023, "insufficient resources", None),

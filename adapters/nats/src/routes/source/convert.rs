@@ -144,7 +144,8 @@ impl Converter {
         mut error: Option<(DropCause, String)>,
         now: Instant,
     ) -> ConvertedMessage {
-        let (size, limit) = (payload.len(), self.max_message_bytes);
+        let size = payload.len();
+        let limit = self.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             error = Some((DropCause::TooLarge, reason));

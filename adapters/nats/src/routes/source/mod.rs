@@ -31,7 +31,8 @@ pub(crate) fn source(
     broker: &Broker,
     endpoint: &RouteEndSpec<SourceConfig>,
 ) -> Result<Box<dyn RouteHandler>, RouteTableError> {
-    let (config, route) = (&endpoint.config, endpoint.spec.source_route());
+    let config = &endpoint.config;
+    let route = endpoint.spec.source_route();
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
     let api = broker.nats.api_prefix();

@@ -299,7 +299,8 @@ impl SubjectSource {
                 continue;
             }
             let mut send = |headers: &HeaderList, payload: &[u8]| {
-                let (subject, reply) = (&subject, None);
+                let subject = &subject;
+                let reply = None;
                 connection.publish(PublishRef {
                     subject,
                     reply,

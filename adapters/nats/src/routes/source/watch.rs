@@ -254,7 +254,8 @@ impl BucketSource {
         if previous != self.created || self.last_revision > Some(number("last_seq")) {
             (self.last_revision, self.extent, self.must_restart) = (None, None, true);
         }
-        let (first_seq, count) = (number("first_seq"), number("num_subjects"));
+        let first_seq = number("first_seq");
+        let count = number("num_subjects");
         let forwarded = self.forwarded.iter().len() as u64;
         let is_intact = |(old_first_seq, old_count)| {
             first_seq == old_first_seq && count >= forwarded.max(old_count)

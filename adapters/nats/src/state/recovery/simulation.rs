@@ -171,7 +171,8 @@ impl Simulation {
     }
 
     fn connect(&mut self) {
-        let (source, state) = (&mut self.source, self.server.state());
+        let source = &mut self.source;
+        let state = self.server.state();
         source
             .pending
             .reconnected(state.last_stream_seq, &mut source.received);
@@ -211,7 +212,8 @@ impl Simulation {
     }
 
     fn receive_and_pull(&mut self, seed: u64) {
-        let (source, now) = (&mut self.source, self.now);
+        let source = &mut self.source;
+        let now = self.now;
         let pull = source.pull.as_mut().unwrap();
         for ack_subject in take_some(&mut self.link.deliveries, &mut self.rng) {
             if source.pending.conflicts_with(&ack_subject) {
@@ -220,7 +222,8 @@ impl Simulation {
                 return;
             }
             pull.on_message(now);
-            let (seq, timestamp) = (ack_subject.stream_seq, ack_subject.timestamp);
+            let seq = ack_subject.stream_seq;
+            let timestamp = ack_subject.timestamp;
             let is_new = source.pending.insert(ack_subject);
             source.received.extend(is_new.then_some((seq, timestamp)));
             if let Some(recovery) = &mut source.recovery {
@@ -257,7 +260,8 @@ impl Simulation {
 }
 
 fn simulate(seed: u64) {
-    let (mut rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let now = Instant::now();
     let mut simulation = Simulation {
         in_flight: rng.random_range(1..16),
         rng,

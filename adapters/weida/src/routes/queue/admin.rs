@@ -69,7 +69,8 @@ impl QueueMetrics {
 
 impl QueueControl for QueueLease {
     fn describe(&self) -> Vec<QueueInfo> {
-        let (queue, limits) = (&self.queue, self.queue.limits());
+        let queue = &self.queue;
+        let limits = self.queue.limits();
         let routes = self.store.routes.lock().clone();
         let info = |stats: QueueStats| QueueInfo {
             routes: routes

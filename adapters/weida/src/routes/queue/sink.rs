@@ -36,7 +36,8 @@ impl QueueSink {
             false => Outcome::Accepted,
         };
         let mut room = queue.watch_room();
-        let (mut batch, mut uncommitted) = (Vec::new(), PendingCommits::default());
+        let mut batch = Vec::new();
+        let mut uncommitted = PendingCommits::default();
         let mut is_closed = false;
         while !is_closed || !uncommitted.is_empty() {
             let is_loaded = queue.is_loaded();
@@ -157,7 +158,8 @@ impl QueueSink {
     }
 
     fn refuse(&self, queue: &Queue, id: DeliveryId, error: OfferError) {
-        let (copies, dropped) = (0, 0);
+        let copies = 0;
+        let dropped = 0;
         let outcome = match error {
             OfferError::Full => Outcome::Refused(Refusal::QueueFull),
             OfferError::StoreFull => Outcome::Unavailable,

@@ -179,7 +179,8 @@ impl QueueStore<Envelope> for GatewayStore {
     ) -> StoreFuture<'_, ()> {
         Box::pin(async move {
             let route = self.dead_letter_route().ok_or(StoreUnavailable)?;
-            let (mut source, mut acks) = (route.replay_source(), Vec::new());
+            let mut source = route.replay_source();
+            let mut acks = Vec::new();
             for (tag, envelope) in (0..).zip(messages) {
                 let (cause, reason) = describe(cause, &envelope);
                 let mut envelope = Arc::unwrap_or_clone(envelope);

@@ -63,7 +63,8 @@ impl PushSink {
         let mut writing = pin!(Fuse::terminated());
         let mut unconfirmed = FuturesUnordered::new();
         let mut batch = Vec::new();
-        let (pusher, link) = (&*self.pusher, &self.link);
+        let pusher = &*self.pusher;
+        let link = &self.link;
         loop {
             if writing.is_terminated() && unconfirmed.is_empty() {
                 if state.is_closed {
@@ -426,7 +427,8 @@ impl WrittenTransfer {
         let receipt = async {
             let receipt = self.receipt?;
             if self.ack_on == AckOn::Sent {
-                let (copies, dropped) = (1, 0);
+                let copies = 1;
+                let dropped = 0;
                 return Ok(Outcome::Published { copies, dropped });
             }
             receipt.settled().await?;
@@ -454,7 +456,8 @@ impl WrittenTransfer {
             }
             other => other,
         });
-        let (id, key) = (self.id, self.key);
+        let id = self.id;
+        let key = self.key;
         Confirmation { id, key, result }
     }
 }

@@ -55,7 +55,8 @@ impl RequestSink {
         let mut stopped = pin!(stop.cancelled());
         let mut exchanges = FuturesUnordered::new();
         let mut batch = Vec::new();
-        let (mut capacity, mut is_closed) = (0, false);
+        let mut capacity = 0;
+        let mut is_closed = false;
         while !is_closed || !exchanges.is_empty() {
             tokio::select! {
                 biased;
@@ -148,7 +149,8 @@ impl ExchangeContext<'_> {
         mut first: Box<Reply>,
         mut list: Box<IncomingTransfer>,
     ) {
-        let (sender, peer) = (self.reply_queues.open(&mut first), first.peer);
+        let sender = self.reply_queues.open(&mut first);
+        let peer = first.peer;
         self.sink.complete([(delivery.id, Outcome::Reply(first))]);
         let deadline = delivery.deadline.unwrap_or_else(Instant::now);
         drop(delivery);

@@ -195,8 +195,10 @@ impl PullReader<'_, '_> {
         stop: &CancellationToken,
         superseded: &CancellationToken,
     ) {
-        let (mut stopped, mut superseded) = (pin!(stop.cancelled()), pin!(superseded.cancelled()));
-        let (mut is_stopped, mut is_superseded) = (false, false);
+        let mut stopped = pin!(stop.cancelled());
+        let mut superseded = pin!(superseded.cancelled());
+        let mut is_stopped = false;
+        let mut is_superseded = false;
         let mut sweep = interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut acks = Vec::new();
@@ -278,7 +280,8 @@ impl PullReader<'_, '_> {
             return self.refuse(&transfer, NOT_AUTHORIZED);
         }
         if let Some(known) = headers::resync_query(transfer.meta()) {
-            let (source, reports) = (&self.handle, &mut self.reports);
+            let source = &self.handle;
+            let reports = &mut self.reports;
             return self.queries.add((transfer, known), source, reports);
         }
         if sequence.is_some_and(|(id, number)| !queue.sequences.advance(id, number)) {

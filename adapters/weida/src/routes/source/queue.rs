@@ -83,8 +83,10 @@ impl QueueSource {
                 continue;
             }
             let consumer = Arc::new(runtime.queue_consumer(tls.clone(), self.options.clone()));
-            let (link, stats) = (LinkState::new(), Arc::clone(self.route.stats()));
-            let (states, url) = (link.subscribe(), Arc::clone(&self.url));
+            let link = LinkState::new();
+            let stats = Arc::clone(self.route.stats());
+            let states = link.subscribe();
+            let url = Arc::clone(&self.url);
             let record_connect = move || stats.record_connect();
             tokio::select! {
                 () = keep_connected(Arc::clone(&consumer), url, link, record_connect, stop.clone()) => {}
@@ -105,7 +107,8 @@ impl QueueSource {
         consumer: &QueueConsumer,
         mut states: watch::Receiver<ConnectionState>,
     ) {
-        let (mut reader, max_bytes) = (PayloadReader::default(), self.route.max_message_bytes());
+        let mut reader = PayloadReader::default();
+        let max_bytes = self.route.max_message_bytes();
         // `recv_transfer` fails at once while `keep_connected` has to start over.
         let mut has_failed = false;
         while !self.source.is_suspended() {
@@ -157,7 +160,8 @@ impl QueueSource {
         let Some(acker) = received.context.0.take() else {
             return;
         };
-        let (mut envelope, tag) = (received.message, self.next_tag);
+        let mut envelope = received.message;
+        let tag = self.next_tag;
         self.next_tag += 1;
         envelope.redeliverable = true;
         inbound::record_stats(&self.route, &envelope);

@@ -57,7 +57,8 @@ impl ReplySource {
                 && !reader.is_full()
                 && let Some((permit, mut request)) = unread.pop()
             {
-                let (body, now) = (request.take_body(), Instant::now());
+                let body = request.take_body();
+                let now = Instant::now();
                 let key = ordering_key(body.meta());
                 let read = reader.start(body, key, self.max_bytes, now, (permit, request));
                 if let Some(received) = read {
@@ -121,7 +122,8 @@ impl ReplySource {
         received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
         pending: &mut PendingRequests,
     ) {
-        let ((_permit, request), mut envelope) = (received.context, received.message);
+        let (_permit, request) = received.context;
+        let mut envelope = received.message;
         if let Some(error) = received.error {
             error.record(&self.route, &self.acl, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;

@@ -58,7 +58,8 @@ impl ZmqSocket {
         cx: &ComponentContext,
     ) -> Result<(Self, Task), ComponentError> {
         let settings = Arc::new(settings);
-        let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut addresses = Vec::new();
         for (endpoint, address) in &settings.bind {
             let reserved =
                 reserve_listener(&settings, endpoint, address, cx).and_then(|listener| {
@@ -138,7 +139,8 @@ impl SocketTask {
     /// Binds and connects the socket. `listeners` has one entry for each endpoint to bind.
     fn open(&mut self, listeners: Vec<Option<TcpListener>>) -> Result<(), ComponentError> {
         self.forwarder.open();
-        let (socket, settings) = (&self.socket_context.socket, &self.socket_context.config);
+        let socket = &self.socket_context.socket;
+        let settings = &self.socket_context.config;
         for ((endpoint, _), listener) in settings.bind.iter().zip(listeners) {
             let bound = match listener {
                 Some(listener) => socket.bind_listener(listener),
@@ -158,12 +160,11 @@ impl SocketTask {
         let socket_context = self.socket_context;
         let stop = shutdown.child_token();
         // The drain timeout starts when the first task observes the shutdown.
-        let (deadline, drain_timeout) = (
-            Arc::new(OnceLock::new()),
-            socket_context.config.drain_timeout,
-        );
+        let deadline = Arc::new(OnceLock::new());
+        let drain_timeout = socket_context.config.drain_timeout;
         let drain_deadline = move || *deadline.get_or_init(|| Instant::now() + drain_timeout);
-        let (mut forwarding, mut monitoring) = (JoinSet::new(), JoinSet::new());
+        let mut forwarding = JoinSet::new();
+        let mut monitoring = JoinSet::new();
         let monitored = Arc::clone(&socket_context);
         monitoring.spawn(async move { monitored.handle_monitor_events().await });
         forwarding.spawn(self.forwarder.run(

@@ -53,7 +53,8 @@ pub(super) fn source_caps<R: SocketRole>(
     cx: &EndContext<'_, ZmqAdapter<R>>,
     out: &mut Diagnostics,
 ) -> SourceCaps {
-    let (options, section) = (&cx.instance().options, cx.section);
+    let options = &cx.instance().options;
+    let section = cx.section;
     let pattern = options.pattern;
     source.layout = check_common_keys(source.frames.as_deref(), true, cx, out);
     for (key, applies) in [
@@ -110,7 +111,8 @@ pub(super) fn sink_caps<R: SocketRole>(
     cx: &EndContext<'_, ZmqAdapter<R>>,
     out: &mut Diagnostics,
 ) -> SinkCaps {
-    let (options, section) = (&cx.instance().options, cx.section);
+    let options = &cx.instance().options;
+    let section = cx.section;
     let is_publisher = options.pattern.has_topics();
     sink.layout = check_common_keys(sink.frames.as_deref(), false, cx, out);
     let source = cx.scope.source;
@@ -154,8 +156,10 @@ fn check_common_keys<R: SocketRole>(
     cx: &EndContext<'_, ZmqAdapter<R>>,
     out: &mut Diagnostics,
 ) -> FrameLayout {
-    let (instance, section) = (cx.instance(), cx.section);
-    let (name, pattern) = (&instance.name, instance.options.pattern);
+    let instance = cx.instance();
+    let section = cx.section;
+    let name = &instance.name;
+    let pattern = instance.options.pattern;
     let socket = describe_socket(&instance.options);
     if pattern.is_source() != is_source && !pattern.is_duplex() {
         let (problem, other_end, patterns) = match is_source {
@@ -210,7 +214,8 @@ fn before_wildcard(prefix: &str) -> Option<&str> {
     let is_boundary = |next: Option<char>| next.is_none_or(|next| matches!(next, '.' | '/'));
     let mut wildcards = prefix.match_indices(['#', '*', '+', '>']);
     wildcards.find_map(|(index, wildcard)| {
-        let (before, after) = (&prefix[..index], &prefix[index + 1..]);
+        let before = &prefix[..index];
+        let after = &prefix[index + 1..];
         let starts_segment = wildcard == "*" || is_boundary(before.chars().next_back());
         (starts_segment && is_boundary(after.chars().next())).then_some(before)
     })
@@ -235,7 +240,8 @@ fn graph_node<R: SocketRole>(is_source: bool, cx: &EndContext<'_, ZmqAdapter<R>>
         RoleKind::Broker => endpoints.find_map(find_local_listener),
         RoleKind::Listener => None,
     };
-    let (name, pattern) = (listener.unwrap_or(&instance.name), instance.options.pattern);
+    let name = listener.unwrap_or(&instance.name);
+    let pattern = instance.options.pattern;
     let is_two_way = pattern.has_requests() || pattern.is_duplex();
     let is_from_listener = (R::KIND == RoleKind::Listener) != is_source;
     GraphNode::Local(match is_two_way && is_from_listener {
@@ -250,7 +256,8 @@ pub(super) fn check_routes<R: SocketRole>(
     out: &mut Diagnostics,
 ) {
     let instance = spec.instance();
-    let (name, pattern) = (&instance.name, instance.options.pattern);
+    let name = &instance.name;
+    let pattern = instance.options.pattern;
     let socket = describe_socket(&instance.options);
     if let [first, others @ ..] = &spec.sources[..]
         && !pattern.has_topics()
@@ -261,7 +268,8 @@ pub(super) fn check_routes<R: SocketRole>(
                 help: "add another socket for this route; only `sub` can feed several routes");
         }
     }
-    let (sources, sinks) = (spec.sources.iter(), spec.sinks.iter());
+    let sources = spec.sources.iter();
+    let sinks = spec.sinks.iter();
     let sources = sources.map(|end| (&end.section, &end.spec, true));
     let sinks = sinks.map(|end| (&end.section, &end.spec, false));
     let mut ends = sources.chain(sinks);
@@ -274,10 +282,8 @@ pub(super) fn check_routes<R: SocketRole>(
         return;
     }
     for (section, route, is_source) in ends {
-        let (other_end, expected) = (
-            if is_source { "to" } else { "from" },
-            pattern.weida_pattern(is_source),
-        );
+        let other_end = if is_source { "to" } else { "from" };
+        let expected = pattern.weida_pattern(is_source);
         let other = route.section.section(other_end);
         if pattern.is_duplex() && pattern.has_requests() && !route.route.is_request {
             report!(out, error "E048" at name_location(section),

@@ -165,7 +165,8 @@ impl PeerAuthenticator {
                 self.gate.security.login(&login).await
             }
             (Side::Listener(ListenerAuth::Curve { .. }), Credentials::Curve(key)) => {
-                let (key, allowed) = (*key, Arc::clone(&self.gate.allowed_keys));
+                let key = *key;
+                let allowed = Arc::clone(&self.gate.allowed_keys);
                 let is_listed = move || {
                     allowed
                         .read()
@@ -202,7 +203,8 @@ impl PeerAuthenticator {
             Credentials::Plain { user, .. } => Some(String::from_utf8_lossy(user).into_owned()),
             Credentials::Null | Credentials::Curve(_) => None,
         };
-        let (listener, cause) = (&*self.gate.settings.name, denial.cause.as_str());
+        let listener = &*self.gate.settings.name;
+        let cause = denial.cause.as_str();
         info!(
             listener,
             cause,
@@ -267,7 +269,8 @@ impl GatedConnection for PeerAuthenticator {
         let login = Arc::clone(self.login.get()?);
         if let Some(identity) = &login.identity {
             // PLAIN announces the routing ID, which a ban may name, only after the login.
-            let (client_id, end) = (client_id(routing_id), Arc::clone(&self.end));
+            let client_id = client_id(routing_id);
+            let end = Arc::clone(&self.end);
             // The peer may still be able to log in, so its next handshake decides.
             let close = move |_| end.close();
             match self

@@ -194,7 +194,8 @@ impl SocketGate {
             if is_allowed {
                 permit.logged_in(true);
             } else if self.may_use(&old) {
-                let (listener, principal) = (&*self.settings.name, identity.principal());
+                let listener = &*self.settings.name;
+                let principal = identity.principal();
                 info!(listener, %principal, "disconnecting a peer whose permission was withdrawn");
                 login.end.raise(RejectReason::NotAllowed.as_str());
             }
@@ -239,7 +240,8 @@ impl SocketGate {
     /// Returns whether a principal has all the peers that it may have. A quarter of them, and so of
     /// the socket's memory, is for other principals.
     pub(crate) fn has_used_share(&self, principal: &Principal) -> bool {
-        let (state, max_peers) = (self.state.lock(), self.settings.options.max_peers);
+        let state = self.state.lock();
+        let max_peers = self.settings.options.max_peers;
         let share = max_peers - max_peers / 4;
         let logins = state.peers.values();
         let identities = logins.filter_map(|(login, _)| login.identity.as_ref());

@@ -18,10 +18,12 @@ use crate::bridge::socket_context::SocketContext;
 /// Sends each delivery to the peer that its first frame names. A message for an absent or stalled
 /// peer is dropped, so that it does not delay the messages of other peers.
 pub(super) async fn send_routed(socket_context: &SocketContext, mut sinks: RouteOutputs) {
-    let (mut batch, mut results) = (Vec::new(), Vec::new());
+    let mut batch = Vec::new();
+    let mut results = Vec::new();
     loop {
         let index = sinks.recv_many(&mut batch, BATCH_MESSAGES).await;
-        let (sink, count) = (&mut sinks.routes[index], batch.len());
+        let sink = &mut sinks.routes[index];
+        let count = batch.len();
         for delivery in batch.drain(..) {
             let Some(frames) = sink.prepare(&delivery) else {
                 continue;

@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn half_that_ends_waits_for_the_other_only_during_a_shutdown() {
-        let (stop, mut cx) = (CancellationToken::new(), Context::from_waker(Waker::noop()));
+        let stop = CancellationToken::new();
+        let mut cx = Context::from_waker(Waker::noop());
         for ends_both in [true, false] {
             let receive_ends = async { run_both(pin!(ready(())), pin!(pending()), &stop).await };
             let send_ends = async { run_both(pin!(pending()), pin!(ready(())), &stop).await };

@@ -97,7 +97,8 @@ impl FrameList {
     ///
     /// Fails if a template is invalid or `{payload}` does not occur exactly once.
     pub fn parse<'a>(frames: impl IntoIterator<Item = &'a str>) -> Result<Self, LayoutError> {
-        let (mut templates, mut repeated) = (Vec::new(), None);
+        let mut templates = Vec::new();
+        let mut repeated = None;
         for (index, text) in frames.into_iter().enumerate() {
             let (parts, is_repeated) = parse_template(text)?;
             if is_repeated && repeated.replace(index).is_some() {
@@ -147,13 +148,15 @@ impl FrameList {
     }
 
     pub(crate) fn read(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
-        let (got, expected) = (frames.len(), self.templates.len());
+        let got = frames.len();
+        let expected = self.templates.len();
         let repeats = match self.repeated {
             Some(_) if got + 1 >= expected => got + 1 - expected,
             None if got == expected => 0,
             Some(_) | None => return Err(FrameError::Count { got, expected }),
         };
-        let (mut message, mut rest) = (ParsedMessage::default(), frames);
+        let mut message = ParsedMessage::default();
+        let mut rest = frames;
         for (index, parts) in self.templates.iter().enumerate() {
             let count = if self.repeated == Some(index) {
                 repeats
@@ -200,7 +203,9 @@ fn is_skip(parts: &[Part]) -> bool {
 /// Parses the template of one frame. The flag is set if its placeholder ends with `...`.
 fn parse_template(text: &str) -> Result<(Vec<Part>, bool), LayoutError> {
     let unknown = || LayoutError::Unknown(text.into());
-    let (mut parts, mut rest, mut is_repeated) = (Vec::new(), text, false);
+    let mut parts = Vec::new();
+    let mut rest = text;
+    let mut is_repeated = false;
     while !rest.is_empty() {
         let Some(inside) = rest.strip_prefix('{') else {
             let (literal, later) = rest.split_at(rest.find('{').unwrap_or(rest.len()));

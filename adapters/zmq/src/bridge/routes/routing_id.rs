@@ -94,8 +94,10 @@ mod tests {
 
     #[test]
     fn routing_id_is_reserved_for_its_principal_until_it_is_idle() {
-        let (mut owners, start) = (RoutingIdOwners::default(), Instant::now());
-        let (id, [ann, bob]) = (RoutingId("id".into()), ["ann", "bob"].map(Principal::user));
+        let mut owners = RoutingIdOwners::default();
+        let start = Instant::now();
+        let id = RoutingId("id".into());
+        let [ann, bob] = ["ann", "bob"].map(Principal::user);
         let mut peer = NewPeer::anonymous(None).info;
         (peer.routing_id, peer.user_id) = ("id".into(), Some(bob.to_string()));
         assert!(owners.claim(&id, &ann, start));

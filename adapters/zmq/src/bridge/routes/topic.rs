@@ -146,7 +146,8 @@ pub(crate) fn cover_prefix(
 
 /// Returns whether `other` matches every topic that `one` matches.
 fn is_subset(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
+    let mut one = one.split('.');
+    let mut other = other.split('.');
     loop {
         match (one.next(), other.next()) {
             (_, Some("#")) | (None, None) => return true,
@@ -164,7 +165,8 @@ fn is_subset(one: &str, other: &str) -> bool {
 
 /// Returns whether some topic matches both filters.
 fn overlaps(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
+    let mut one = one.split('.');
+    let mut other = other.split('.');
     loop {
         match (one.next(), other.next()) {
             (Some("#"), _) | (_, Some("#")) | (None, None) => return true,

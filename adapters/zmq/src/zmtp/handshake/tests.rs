@@ -355,7 +355,8 @@ fn curve_encrypts_messages_in_both_directions() {
 #[test]
 fn curve_rejects_replayed_altered_and_cleartext_messages() {
     let [client, server] = established_curve();
-    let (mut encryptor, mut decryptor) = (client.encryptor.unwrap(), server.decryptor.unwrap());
+    let mut encryptor = client.encryptor.unwrap();
+    let mut decryptor = server.decryptor.unwrap();
     let mut body = BytesMut::new();
     encryptor.encrypt(0, b"x", &mut body).unwrap();
     let mut altered = body.clone();

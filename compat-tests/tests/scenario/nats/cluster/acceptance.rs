@@ -199,7 +199,8 @@ impl Run {
         self.clients_catch_up().await?;
         self.recorder.lock().is_collecting = true;
         self.progress("reading the route's stream, and waiting for the last deliveries");
-        let (mut sequence, jetstream) = (0, self.deployment.jetstream.clone());
+        let mut sequence = 0;
+        let jetstream = self.deployment.jetstream.clone();
         let mut until = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < until && self.recorder.lock().ledger.missing().next().is_some() {
             let before = sequence;
@@ -315,8 +316,11 @@ impl Run {
 
     #[expect(clippy::print_stdout, reason = "the output of a test")]
     fn progress(&self, text: &str) {
-        let (seen, time) = (self.recorder.lock(), self.recorder.now().as_secs_f64());
-        let (cluster, connected, clients) = (self.plan.subnet, seen.connected, seen.clients);
+        let seen = self.recorder.lock();
+        let time = self.recorder.now().as_secs_f64();
+        let cluster = self.plan.subnet;
+        let connected = seen.connected;
+        let clients = seen.clients;
         let acknowledged = seen.samples.last().map_or(0, |sample| sample.acknowledged);
         let violations = Vec::from_iter(seen.ledger.violations.keys());
         println!(

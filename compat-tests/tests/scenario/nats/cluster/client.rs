@@ -67,7 +67,8 @@ impl Client {
             connection.subscribe(&self.filters).await?;
         }
         self.publish(&mut connection, true).await?;
-        let (mut silent_since, mut has_pinged) = (Instant::now(), false);
+        let mut silent_since = Instant::now();
+        let mut has_pinged = false;
         loop {
             let limit = if has_pinged {
                 self.timeout

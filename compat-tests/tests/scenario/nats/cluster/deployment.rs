@@ -36,7 +36,8 @@ impl Node {
     fn new(name: String, host: Host, program: &Path, logs: &Path) -> Self {
         let log = logs.join(format!("{name}.log"));
         std::fs::write(&log, "").unwrap();
-        let (folder, program) = (tempfile::tempdir().unwrap(), program.to_owned());
+        let folder = tempfile::tempdir().unwrap();
+        let program = program.to_owned();
         Self {
             name,
             process: None,
@@ -134,10 +135,8 @@ pub(super) struct Deployment {
 impl Deployment {
     /// Configures all programs, and starts the NATS servers and the balancer.
     pub(super) async fn new(plan: &Plan, logs: &Path) -> Self {
-        let (haproxy, nats) = (
-            Path::new("/usr/sbin/haproxy"),
-            NatsVersion::Current.program(),
-        );
+        let haproxy = Path::new("/usr/sbin/haproxy");
+        let nats = NatsVersion::Current.program();
         for program in [haproxy, &nats] {
             assert!(
                 program.exists(),
@@ -146,7 +145,8 @@ impl Deployment {
         }
         let host = Host::bridge(plan.subnet);
         let mut balancer = Node::new("haproxy".to_owned(), host, haproxy, logs);
-        let (mut servers, mut gateways) = (Vec::new(), Vec::new());
+        let mut servers = Vec::new();
+        let mut gateways = Vec::new();
         for number in 1..=3 {
             let host = Host::new(plan.subnet, 10 + number).await;
             servers.push(Node::new(format!("nats-{number}"), host, &nats, logs));
@@ -161,7 +161,8 @@ impl Deployment {
         let addresses = Vec::from_iter(servers.iter().map(|server| server.host.address));
         let urls = |port| Vec::from_iter(addresses.iter().map(|ip| format!("nats://{ip}:{port}")));
         for server in &mut servers {
-            let (name, routes) = (&server.name, urls(6222));
+            let name = &server.name;
+            let routes = urls(6222);
             let config = format!(
                 "server_name: {name}\nhttp_port: {MONITORING_PORT}\njetstream {{ store_dir: js }}\n\
                  cluster {{ name: nats, port: 6222, routes: {routes:?} }}"
@@ -285,7 +286,8 @@ ordering = "none"
 }
 
 fn balancer_config(plan: &Plan, balancer: &Node, gateways: &[Node]) -> String {
-    let (connections, address) = (2 * plan.devices + 200, balancer.mqtt_address());
+    let connections = 2 * plan.devices + 200;
+    let address = balancer.mqtt_address();
     let interval = (plan.lease / 20).as_millis();
     let mut config = format!(
         "global

@@ -49,10 +49,8 @@ impl Fault {
 
     /// Describes the fault with the active gateway and the server at these indices.
     pub(super) fn describe(self, gateway: usize, server: usize) -> String {
-        let (gateway, server) = (
-            format!("gateway-{}", gateway + 1),
-            format!("nats-{}", server + 1),
-        );
+        let gateway = format!("gateway-{}", gateway + 1);
+        let server = format!("nats-{}", server + 1);
         match self {
             Self::KillGateway => format!("kill -9 {gateway}"),
             Self::KillStandby => format!("kill -9 a standby of {gateway}"),
@@ -83,7 +81,8 @@ impl Run {
         server: usize,
     ) -> Result<(), Stuck> {
         let beyond_lease = self.plan.lease.mul_f64(1.1);
-        let (gateways, servers) = (&mut self.deployment.gateways, &mut self.deployment.servers);
+        let gateways = &mut self.deployment.gateways;
+        let servers = &mut self.deployment.servers;
         let others = |victim: usize| [1, 2].map(|step| (victim + step) % 3);
         match fault {
             Fault::KillGateway => {

@@ -99,7 +99,8 @@ impl Host {
             .ready(Ready::Line("ready".to_owned()))
             .ready_within(TIMEOUT);
         let holder = holder.spawn().await.unwrap();
-        let (pid, address) = (holder.pid(), Ipv4Addr::new(10, 0, subnet, number));
+        let pid = holder.pid();
+        let address = Ipv4Addr::new(10, 0, subnet, number);
         let port = format!("port{subnet}-{number}");
         run(
             None,

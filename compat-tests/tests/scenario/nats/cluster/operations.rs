@@ -172,7 +172,8 @@ impl Client {
 async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_over() {
     const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1";
     let servers = [NatsServer::start(NatsVersion::Current).await];
-    let (first, second) = (Site::new(), Site::new());
+    let first = Site::new();
+    let second = Site::new();
     let key = first.folder.path().join("key");
     first.configure(&key, &servers, "");
     let mut single = first.start("LIF001").await;
@@ -287,7 +288,8 @@ async fn rebuild_from_a_compacted_log(version: NatsVersion) {
         let info = nats.api_request("STREAM.INFO.WEIDA_CLUSTER_plant", json!({}));
         info.await["state"][key].as_u64().unwrap()
     };
-    let (first, second) = (Site::new(), Site::new());
+    let first = Site::new();
+    let second = Site::new();
     for site in [&first, &second] {
         site.configure(&first.folder.path().join("key"), &servers, CLUSTER);
     }
@@ -340,7 +342,8 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         from = { listener = 'devices', topic = 'jobs/#' }\n[[credential]]\nfile = 'passwd'";
     const STATUS: &[&str] = &["cluster", "status"];
     let servers = [NatsServer::start(NatsVersion::Current).await];
-    let (first, second) = (Site::new(), Site::new());
+    let first = Site::new();
+    let second = Site::new();
     let key = first.folder.path().join("key");
     let passwords = [&first, &second].map(|site| site.folder.path().join("passwd"));
     for file in &passwords {
@@ -446,7 +449,8 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
 async fn cluster_without_a_stream_or_a_copy_continues_empty_once_its_loss_is_accepted() {
     const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\n\
         bind = '127.0.0.1:0'";
-    let (servers, site) = ([NatsServer::start(NatsVersion::Current).await], Site::new());
+    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let site = Site::new();
     site.configure(&site.folder.path().join("key"), &servers, CLUSTER);
     let send_and_receive = async |payload: &[u8]| {
         let mut reader = Client::connect(site.mqtt, "reader").await;

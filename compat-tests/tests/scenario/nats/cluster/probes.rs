@@ -41,7 +41,8 @@ pub(super) fn contest_session(
     }
     let topic = "contested".to_owned();
     async move {
-        let (mut previous, mut replaced) = (None, JoinSet::new());
+        let mut previous = None;
+        let mut replaced = JoinSet::new();
         let mut is_established = false;
         for login in logins.iter().cycle() {
             sleep(TAKEOVER_INTERVAL).await;
@@ -97,7 +98,8 @@ async fn expect_closed(mut old: Connection, server: SocketAddr, topic: String, r
 
 /// Subscribes with a new client, and checks the retained messages that it receives.
 pub(super) async fn check_retained(deployment: &Deployment, recorder: &Recorder) {
-    let (start, expected) = (Instant::now(), recorder.lock().ledger.retained());
+    let start = Instant::now();
+    let expected = recorder.lock().ledger.retained();
     for attempt in 0.. {
         let login = Login {
             id: format!("newcomer-{attempt}"),

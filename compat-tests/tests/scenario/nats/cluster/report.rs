@@ -151,7 +151,8 @@ fn markdown(
             [serving, pause, wait].map(|time| time.map_or_else(|| "-".to_owned(), seconds));
         let [repaired, recovered] =
             [incident.repaired, incident.recovered].map(|time| seconds(time - *started));
-        let (number, at) = (index + 1, started.as_secs());
+        let number = index + 1;
+        let at = started.as_secs();
         writeln!(
             text,
             "| {number} | {at} | {description} | {serving} | {pause} | {wait} | \
@@ -166,7 +167,8 @@ fn plot(file: &Path, incidents: &[Incident], samples: &[Sample]) -> Result<(), B
     let rate = |total: fn(&Sample) -> u64| {
         // Each point covers two seconds.
         let points = samples.windows(3).map(|window| {
-            let (old, new) = (&window[0], &window[2]);
+            let old = &window[0];
+            let new = &window[2];
             let period = (new.time - old.time).as_secs_f64().max(1.0);
             (
                 window[1].time.as_secs_f64(),

@@ -38,7 +38,8 @@ async fn deleted_open_files_are_restored_before_the_next_write() {
         |store| fs::remove_file(&files(store, ".log")[0]).unwrap(),
     ];
     for delete in deletions {
-        let (folder, metrics) = (tempfile::tempdir().unwrap(), MetricsScope::default());
+        let folder = tempfile::tempdir().unwrap();
+        let metrics = MetricsScope::default();
         let settings = settings(StoreEngine::Log, folder.path());
         let store = crate::storage::log::open(&settings, &metrics).unwrap();
         put(&*store, "before", 1).await.unwrap();
@@ -57,7 +58,8 @@ async fn deleted_open_files_are_restored_before_the_next_write() {
 #[tokio::test]
 async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
     for deletes_folder in [false, true] {
-        let (folder, metrics) = (tempfile::tempdir().unwrap(), MetricsScope::default());
+        let folder = tempfile::tempdir().unwrap();
+        let metrics = MetricsScope::default();
         let settings = settings(StoreEngine::Log, folder.path());
         let store = crate::storage::log::open(&settings, &metrics).unwrap();
         put(&*store, "lost", 5 << 20).await.unwrap();
@@ -79,11 +81,10 @@ async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
 
 #[tokio::test]
 async fn moved_or_replaced_store_rejects_writes_until_it_is_back() {
-    let (folder, metrics) = (tempfile::tempdir().unwrap(), MetricsScope::default());
-    let (settings, away) = (
-        settings(StoreEngine::Log, folder.path()),
-        folder.path().join("away"),
-    );
+    let folder = tempfile::tempdir().unwrap();
+    let metrics = MetricsScope::default();
+    let settings = settings(StoreEngine::Log, folder.path());
+    let away = folder.path().join("away");
     let store = crate::storage::log::open(&settings, &metrics).unwrap();
     put(&*store, "closed", 5 << 20).await.unwrap();
     put(&*store, "open", 1).await.unwrap();

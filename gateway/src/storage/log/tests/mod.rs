@@ -244,7 +244,8 @@ async fn reserve_batch_can_use_reserved_disk_space() {
 /// Concurrent writes share a sync, and a single write is not delayed.
 #[tokio::test]
 async fn concurrent_writes_share_one_commit() {
-    let (fs, mut config) = (SimulatedFs::default(), writer_config());
+    let fs = SimulatedFs::default();
+    let mut config = writer_config();
     config.group_max_delay = Duration::from_secs(3600);
     config.group_operations = 64;
     let store = DiskStore::open(Arc::new(fs.clone()), config).unwrap();

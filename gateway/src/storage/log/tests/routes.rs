@@ -88,8 +88,10 @@ fn number(payload: &[u8]) -> u64 {
 
 /// Cuts the power `cuts` times during writes, and checks that every acknowledged write survives.
 pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
-    let (mut acknowledged, mut dead) = (BTreeSet::new(), BTreeSet::new());
-    let (mut next, mut total_acknowledged) = (0, 0);
+    let mut acknowledged = BTreeSet::new();
+    let mut dead = BTreeSet::new();
+    let mut next = 0;
+    let mut total_acknowledged = 0;
     for seed in 0..=cuts {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = Arc::new(medium.open().expect("after a power cut the store opens"));

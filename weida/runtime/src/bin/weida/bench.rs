@@ -111,7 +111,8 @@ async fn show_progress(args: &BenchArgs, progress: &BenchProgress, start: Instan
         bar.set_style(style);
     }
     let mut ticks = interval(PROGRESS_INTERVAL);
-    let (mut last, mut last_tick) = ((0, 0), start);
+    let mut last = (0, 0);
+    let mut last_tick = start;
     loop {
         ticks.tick().await;
         let now = Instant::now();

@@ -184,7 +184,8 @@ mod tests {
     async fn read_and_write_timeouts_are_independent() {
         let minute = Duration::from_secs(60);
         let (mut pipe, mut reader) = tokio::io::duplex(1);
-        let (mut payload, mut read) = (&b"payload"[..], Vec::new());
+        let mut payload = &b"payload"[..];
+        let mut read = Vec::new();
         let printing = copy_with_timeouts(&mut payload, &mut pipe, 64, minute, Duration::MAX);
         let reading = async {
             tokio::time::sleep(10 * minute).await;

@@ -53,7 +53,8 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), CliError> {
             done = print(args, received, &mut out) => if done? { printed += 1 },
         }
     }
-    let (stale, overflow) = (dish.stale(), dish.overflow());
+    let stale = dish.stale();
+    let overflow = dish.overflow();
     if stale + overflow > 0 {
         status!("missed: {stale} stale, {overflow} dropped on buffer overflow");
     }

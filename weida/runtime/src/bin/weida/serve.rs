@@ -420,7 +420,8 @@ async fn discard(puller: weida::Puller) -> Result<(), CliError> {
     let _print_on_drop = PrintOnDrop(&stats);
     let mut readers = JoinSet::new();
     for _ in 0..MAX_CONCURRENT_TRANSFERS {
-        let (puller, stats) = (Arc::clone(&puller), Arc::clone(&stats));
+        let puller = Arc::clone(&puller);
+        let stats = Arc::clone(&stats);
         readers.spawn(async move {
             loop {
                 let transfer = match puller.recv().await {

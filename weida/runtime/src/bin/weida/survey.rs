@@ -31,7 +31,8 @@ pub(crate) async fn run(args: &SurveyArgs) -> Result<(), CliError> {
     let failed = |error| CliError::weida("survey", &error);
     let mut run = surveyor.survey(&request, deadline).await.map_err(failed)?;
     let mut out = tokio::io::stdout();
-    let (mut replies, mut errors) = (0, 0);
+    let mut replies = 0;
+    let mut errors = 0;
     let collecting = async {
         while let Some(reply) = run.next(args.max_bytes).await {
             match reply {

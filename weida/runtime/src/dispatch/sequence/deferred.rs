@@ -100,7 +100,8 @@ mod tests {
     fn deferred_messages_are_released_in_order_after_earlier_heads() {
         let mut deferred = DeferredMessages::new();
         assert!(!deferred.has_incomplete_before(LAST_POSITION));
-        let (first, second) = (deferred.register(), deferred.register());
+        let first = deferred.register();
+        let second = deferred.register();
         assert!(
             !deferred.has_incomplete_before(first),
             "a stream does not wait for itself"

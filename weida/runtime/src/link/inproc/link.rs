@@ -129,7 +129,8 @@ impl InprocLink {
                 incoming: Mutex::new(Some(incoming)),
             }))
         };
-        let (client_window, server_window) = (window(client), window(server));
+        let client_window = window(client);
+        let server_window = window(server);
         (
             end(
                 Side::Client,

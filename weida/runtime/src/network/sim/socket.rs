@@ -100,7 +100,8 @@ impl AsyncUdpSocket for SimSocket {
         let size = transmit.segment_size.unwrap_or(transmit.contents.len());
         for datagram in transmit.contents.chunks(size.max(1)) {
             let now = self.exec.now();
-            let (to, ecn) = (transmit.destination, transmit.ecn);
+            let to = transmit.destination;
+            let ecn = transmit.ecn;
             self.net.send(self.local_addr, to, ecn, datagram, now);
         }
         Ok(())

@@ -152,11 +152,9 @@ impl PathState {
     pub(super) fn find_matches(&mut self, topic: &str) {
         self.match_round += 1;
         self.matched_members.clear();
-        let (match_round, matched_members, members) = (
-            self.match_round,
-            &mut self.matched_members,
-            &mut self.members,
-        );
+        let match_round = self.match_round;
+        let matched_members = &mut self.matched_members;
+        let members = &mut self.members;
         self.index.visit(topic, |entry| {
             let Some(member) = &mut members[entry.member as usize] else {
                 return;

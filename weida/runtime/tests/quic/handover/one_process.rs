@@ -114,7 +114,8 @@ async fn no_client_is_rejected_during_the_handover() {
     let server = Server::start().await;
     let _old = server.listener.replier("/x").unwrap();
     let url = server.url("/x");
-    let (early, late) = (client(), client());
+    let early = client();
+    let late = client();
     let (one, mut events) = connect_requester(&early, &url).await;
     let handoff = with_timeout(server.binding.hand_over()).await;
 
@@ -176,7 +177,8 @@ async fn lost_close_is_detected_by_stateless_reset() {
 
 #[tokio::test]
 async fn state_of_another_socket_is_rejected() {
-    let (one, two) = (Server::start().await, Server::start().await);
+    let one = Server::start().await;
+    let two = Server::start().await;
     let (_socket, state) = with_timeout(one.binding.hand_over()).await.into_parts();
     let kind = |error: Error| match error {
         Error::Io(error) => error.kind(),

@@ -60,7 +60,8 @@ async fn identity_comes_from_the_transport_not_from_headers() {
     }
 
     // Headers do not change the identity of an authenticated peer either.
-    let (server, client) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let server = Identity::generate().unwrap();
+    let client = Identity::generate().unwrap();
     let fixture = server_with_client_auth(&server, ClientTrust::AnyKey).await;
     let puller = fixture.listener.puller("/p").unwrap();
     let runtime = fixture.client();
@@ -131,7 +132,8 @@ async fn outgoing_frames_carry_no_identity() {
 
 #[tokio::test]
 async fn peer_and_chain_are_set_for_authenticated_clients() {
-    let (server, client) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let server = Identity::generate().unwrap();
+    let client = Identity::generate().unwrap();
     let client_key = client.fingerprint().unwrap();
     let pinned = ClientTrust::from(Trust::pin(client_key));
     for trust in [None, Some(ClientTrust::AnyKey), Some(pinned)] {
@@ -148,10 +150,8 @@ async fn peer_and_chain_are_set_for_authenticated_clients() {
             .unwrap();
         let serve = async {
             let request = replier.accept().await.unwrap();
-            let (peer_key, chain) = (
-                peer_key_of(request.meta()),
-                request.meta().peer_chain.clone(),
-            );
+            let peer_key = peer_key_of(request.meta());
+            let chain = request.meta().peer_chain.clone();
             match &trust {
                 None => assert_eq!((peer_key, chain), (None, None)),
                 Some(_) => {
@@ -173,7 +173,8 @@ async fn peer_and_chain_are_set_for_authenticated_clients() {
 
 #[tokio::test]
 async fn rejected_peer_is_rejected_again_after_reconnecting() {
-    let (server, client) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let server = Identity::generate().unwrap();
+    let client = Identity::generate().unwrap();
     let denied = client.fingerprint().unwrap();
     let fixture = server_with_client_auth(&server, ClientTrust::AnyKey).await;
     let replier = fixture.listener.replier("/r").unwrap();

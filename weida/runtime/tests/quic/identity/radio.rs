@@ -66,13 +66,15 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
         let key = identity.fingerprint().unwrap();
         let joins = joins.lock().unwrap();
         let mut peer_joins = joins.iter().filter(|(peer, _)| peer.key() == Some(key));
-        let (first, second) = (peer_joins.next().unwrap(), peer_joins.next().unwrap());
+        let first = peer_joins.next().unwrap();
+        let second = peer_joins.next().unwrap();
         let mut filters = [&*first.1, &*second.1];
         filters.sort_unstable();
         assert_eq!(filters, ["open", "secret"]);
         first.0
     };
-    let (alice, bob) = (peer_of(&alice), peer_of(&bob));
+    let alice = peer_of(&alice);
+    let bob = peer_of(&bob);
 
     eventually(|| send_segment(&radio, "secret") == 1).await;
     assert_eq!(next_topic(&to_alice).await, "secret");

@@ -50,7 +50,8 @@ async fn empty_client_trust_is_rejected_at_bind() {
 /// pin the old key reject the new one.
 #[tokio::test]
 async fn key_rotation_affects_only_new_connections() {
-    let (old, new) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let old = Identity::generate().unwrap();
+    let new = Identity::generate().unwrap();
     let source = IdentitySource::external(old.clone()).unwrap();
     let tls = ServerTls::new(source.clone());
     let fixture = Fixture::bind(Limits::default(), tls, old.clone(), loopback()).await;
@@ -69,7 +70,8 @@ async fn key_rotation_affects_only_new_connections() {
     with_timeout(requester.connect(&request_url)).await.unwrap();
     let mut events = source.events();
     source.update(new.clone()).unwrap();
-    let (from, to) = (old.fingerprint().unwrap(), new.fingerprint().unwrap());
+    let from = old.fingerprint().unwrap();
+    let to = new.fingerprint().unwrap();
     let changed = Some(IdentityEvent::KeyChanged { from, to });
     assert_eq!(events.recv().await, changed);
 
@@ -97,7 +99,8 @@ async fn replaced_key_files_are_served_without_rebinding() {
     let started = std::time::SystemTime::now();
     // Set the modification time explicitly, since the file system's clock may be coarse.
     let write = |name: &str, pem: String, second: u64| {
-        let (path, temp_path) = (dir.path().join(name), dir.path().join("made"));
+        let path = dir.path().join(name);
+        let temp_path = dir.path().join("made");
         std::fs::write(&temp_path, pem).unwrap();
         let file = std::fs::File::options()
             .write(true)
@@ -112,7 +115,8 @@ async fn replaced_key_files_are_served_without_rebinding() {
         write("cert.pem", identity.certificate_pem().unwrap(), second);
         write("key.pem", identity.to_pem().unwrap(), second);
     };
-    let (old, new) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let old = Identity::generate().unwrap();
+    let new = Identity::generate().unwrap();
     write_both(&old, 0);
     let options = FilesOptions {
         poll: Duration::ZERO,
@@ -123,7 +127,8 @@ async fn replaced_key_files_are_served_without_rebinding() {
     let fixture = Fixture::bind(Limits::default(), tls, old.clone(), loopback()).await;
     let _puller = fixture.listener.puller("/p").unwrap();
     let url = format!("weida://{}/p", fixture.addr());
-    let (from, to) = (old.fingerprint().unwrap(), new.fingerprint().unwrap());
+    let from = old.fingerprint().unwrap();
+    let to = new.fingerprint().unwrap();
     let existing = fixture.client();
     let existing = existing.pusher(Trust::pin(from));
     with_timeout(existing.connect(&url)).await.unwrap();
@@ -153,7 +158,8 @@ async fn replaced_key_files_are_served_without_rebinding() {
 
 #[tokio::test]
 async fn revoked_trust_rejects_new_connections() {
-    let (server, client) = (Identity::generate().unwrap(), Identity::generate().unwrap());
+    let server = Identity::generate().unwrap();
+    let client = Identity::generate().unwrap();
     let trust = TrustSource::external(Trust::pin(client.fingerprint().unwrap()));
     let tls = ServerTls::new(server.clone()).require_client(ClientTrust::Trusted(trust.clone()));
     let fixture = Fixture::bind(Limits::default(), tls, server, loopback()).await;

@@ -165,7 +165,8 @@ async fn slow_reader_sees_no_spurious_gaps() {
         }
     };
     let pull = async {
-        let (mut gaps, mut late) = (0, 0);
+        let mut gaps = 0;
+        let mut late = 0;
         for number in 0..MESSAGES {
             let transfer = with_timeout(puller.recv()).await.unwrap();
             gaps += u32::from(transfer.meta().gap.is_some());

@@ -45,10 +45,8 @@ async fn sequence_number_is_sent_only_with_ordering() {
 async fn pushers_of_one_runtime_share_a_sequence() {
     let server = RawServer::start("/in");
     let runtime = Runtime::new(config(DETECT)).unwrap();
-    let (one, two) = (
-        runtime.pusher(Trust::by_address()),
-        runtime.pusher(Trust::by_address()),
-    );
+    let one = runtime.pusher(Trust::by_address());
+    let two = runtime.pusher(Trust::by_address());
     let (connected, connection) = tokio::join!(
         with_timeout(one.connect(&server.url)),
         accept(&server, DETECT)
@@ -205,10 +203,8 @@ async fn requests_and_replies_are_not_numbered() {
 async fn dropped_copy_appears_as_a_gap() {
     let server = Server::with_config(config(DETECT)).await;
     let publisher = server.listener.publisher("/p").unwrap();
-    let (admitted, declined) = (
-        subscriber(&server, "t").await,
-        subscriber(&server, "#").await,
-    );
+    let admitted = subscriber(&server, "t").await;
+    let declined = subscriber(&server, "#").await;
     eventually(|| publisher.filter_count() == 2).await;
     publisher.publish("t", "0").unwrap();
     // Stop sending copies for the filter "#".

@@ -17,7 +17,8 @@ fn new_member(config: weida::RuntimeConfig) -> (Runtime, BusMember) {
 
 #[tokio::test]
 async fn each_copy_uses_the_path_of_its_recipient() {
-    let (first, second) = (RawServer::start("/b"), RawServer::start("/other"));
+    let first = RawServer::start("/b");
+    let second = RawServer::start("/other");
     let (_runtime, member) = new_member(weida::RuntimeConfig::default());
     let mut connections = Vec::new();
     for server in [&first, &second] {
@@ -61,7 +62,8 @@ async fn member_accepts_only_one_way_transfers() {
 /// Large messages use the same sequence as small ones.
 #[tokio::test]
 async fn each_connection_has_its_own_sequence() {
-    let (first, second) = (RawServer::start("/b"), RawServer::start("/b"));
+    let first = RawServer::start("/b");
+    let second = RawServer::start("/b");
     let (_runtime, member) = new_member(detect_config());
     let mut connections = Vec::new();
     for (server, expected) in [(&first, 1), (&second, 2)] {
@@ -149,10 +151,8 @@ async fn header_above_a_members_limit_is_a_counted_drop() {
     let narrow =
         Server::with_config(config_with_limits(|limits| limits.max_header_bytes = 256)).await;
     let wide = Server::start().await;
-    let (narrow_member, wide_member) = (
-        narrow.listener.bus("/b", Trust::by_address()).unwrap(),
-        wide.listener.bus("/b", Trust::by_address()).unwrap(),
-    );
+    let narrow_member = narrow.listener.bus("/b", Trust::by_address()).unwrap();
+    let wide_member = wide.listener.bus("/b", Trust::by_address()).unwrap();
     let (_runtime, member) = new_member(weida::RuntimeConfig::default());
     for server in [&narrow, &wide] {
         with_timeout(member.connect(&server.url("/b")))

@@ -18,14 +18,10 @@ async fn slow_puller_is_not_skipped() {
         },
         ..RuntimeConfig::default()
     };
-    let (slow, fast) = (
-        Server::with_config(few_streams).await,
-        Server::start().await,
-    );
-    let (slow_puller, fast_puller) = (
-        slow.listener.puller("/x").unwrap(),
-        fast.listener.puller("/x").unwrap(),
-    );
+    let slow = Server::with_config(few_streams).await;
+    let fast = Server::start().await;
+    let slow_puller = slow.listener.puller("/x").unwrap();
+    let fast_puller = fast.listener.puller("/x").unwrap();
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
     for server in [&slow, &fast] {
@@ -137,10 +133,8 @@ async fn rejection_does_not_affect_other_connections() {
     let closed = server.listener.puller("/closed").unwrap();
     let open = server.listener.puller("/open").unwrap();
     let runtime = client();
-    let (rejected, accepted) = (
-        runtime.pusher(Trust::by_address()),
-        runtime.pusher(Trust::by_address()),
-    );
+    let rejected = runtime.pusher(Trust::by_address());
+    let accepted = runtime.pusher(Trust::by_address());
     with_timeout(rejected.connect(&server.url("/closed")))
         .await
         .unwrap();

@@ -51,10 +51,8 @@ async fn second_peer_is_rejected_until_the_first_disconnects() {
     let server = Server::start().await;
     let bound = server.listener.pair("/pair").unwrap();
     let addr = server.binding.local_addr();
-    let (first, second) = (
-        RawClient::handshake(addr).await,
-        RawClient::handshake(addr).await,
-    );
+    let first = RawClient::handshake(addr).await;
+    let second = RawClient::handshake(addr).await;
     raw::send_uni(&first.connection, &data_frame("/pair", b"1")).await;
     assert_eq!(receive_body(&bound).await, b"1");
     assert_eq!(bound.peer_count(), 1);
@@ -207,10 +205,8 @@ async fn client_side_serves_only_its_own_path() {
 #[tokio::test]
 async fn pair_interoperates_with_raw_streams() {
     let server = Server::start().await;
-    let (bound, acceptor) = (
-        server.listener.pair("/pair").unwrap(),
-        server.listener.acceptor("/raw").unwrap(),
-    );
+    let bound = server.listener.pair("/pair").unwrap();
+    let acceptor = server.listener.acceptor("/raw").unwrap();
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&server.url("/pair")))

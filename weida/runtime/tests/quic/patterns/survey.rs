@@ -102,10 +102,8 @@ async fn respondent_without_stream_credit_blocks_no_other() {
     }))
     .await;
     let free = Server::start().await;
-    let (full_respondent, free_respondent) = (
-        full.listener.respondent("/s").unwrap(),
-        free.listener.respondent("/s").unwrap(),
-    );
+    let full_respondent = full.listener.respondent("/s").unwrap();
+    let free_respondent = free.listener.respondent("/s").unwrap();
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
     for server in [&full, &free] {
@@ -150,11 +148,10 @@ async fn respondent_without_stream_credit_blocks_no_other() {
 
 #[tokio::test]
 async fn survey_continues_after_a_respondent_fails() {
-    let (failing, healthy) = (Server::start().await, Server::start().await);
-    let (one, other) = (
-        failing.listener.respondent("/s").unwrap(),
-        healthy.listener.respondent("/s").unwrap(),
-    );
+    let failing = Server::start().await;
+    let healthy = Server::start().await;
+    let one = failing.listener.respondent("/s").unwrap();
+    let other = healthy.listener.respondent("/s").unwrap();
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
     for server in [&failing, &healthy] {

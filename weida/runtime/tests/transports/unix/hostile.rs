@@ -174,7 +174,8 @@ async fn invalid_hello_closes_the_group() {
 #[tokio::test]
 async fn invalid_filter_closes_the_group() {
     let server = Server::start(Limits::default());
-    let (longest, over) = ("a".repeat(256), "a".repeat(257));
+    let longest = "a".repeat(256);
+    let over = "a".repeat(257);
     let mut good = Vec::new();
     for filter in ["*", "#", "a.*.b", "", &longest] {
         good.extend([subscription(3, "/md", filter), credit("/md", filter)]);

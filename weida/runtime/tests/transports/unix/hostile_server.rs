@@ -334,7 +334,8 @@ async fn assert_report_outcome(records: &[u8], is_valid: bool) {
         cursors
     };
     let accepting = async {
-        let (mut pushed, mut parked) = (None, None);
+        let mut pushed = None;
+        let mut parked = None;
         loop {
             match server.accept().await {
                 (2, stream) => pushed = Some(stream),

@@ -149,7 +149,8 @@ fn reply_keeps_its_properties_and_reports_a_failure() {
 
 #[test]
 fn request_does_not_forward_its_reply_address() {
-    let (message, mut converted) = (received(all_properties()), envelope(&[]));
+    let message = received(all_properties());
+    let mut converted = envelope(&[]);
     let mapper = PropertyMapper {
         is_request: true,
         ..mapper(&message)

@@ -39,7 +39,8 @@ impl ExchangePublisher {
         now: Instant,
     ) -> Result<Message, (Outcome, String)> {
         let route = &self.config.route;
-        let (size, limit) = (envelope.payload.len(), route.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = route.max_message_bytes;
         if size > limit {
             let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));

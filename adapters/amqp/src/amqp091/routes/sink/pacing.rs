@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn pipelining_resumes_after_a_run_of_confirms() {
-        let (mut pacing, now) = (Pacing::default(), Instant::now());
+        let mut pacing = Pacing::default();
+        let now = Instant::now();
         pacing.slow_down(3);
         for _ in 0..SERIAL_MESSAGES {
             assert_eq!(pacing.send_mode("a", now), SendMode::AfterConfirms);
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn denied_key_is_tried_again_after_a_second() {
-        let (mut pacing, now) = (Pacing::default(), Instant::now());
+        let mut pacing = Pacing::default();
+        let now = Instant::now();
         assert!(pacing.on_denied("no", "why".into(), now));
         assert_eq!(pacing.send_mode("no", now), SendMode::Denied("why".into()));
         assert_eq!(pacing.send_mode("ok", now), SendMode::Pipelined);

@@ -225,7 +225,8 @@ impl<'a> PublishSession<'a> {
         if self.unsent.is_empty() {
             return;
         }
-        let (now, before) = (Instant::now(), self.confirms.len());
+        let now = Instant::now();
+        let before = self.confirms.len();
         while let Some(delivery) = self.unsent.pop_front() {
             let message = match self.sink.convert(&delivery.envelope, now) {
                 Ok(message) => message,
@@ -254,7 +255,8 @@ impl<'a> PublishSession<'a> {
     }
 
     fn send(&mut self, delivery: &Delivery, mut message: Message) {
-        let (config, handle) = (&self.sink.config, &self.sink.handle);
+        let config = &self.sink.config;
+        let handle = &self.sink.handle;
         let replies = self.replies.as_mut();
         let correlation_id =
             replies.map(|replies| replies.register(delivery.id, &mut message.properties, handle));
@@ -312,7 +314,8 @@ impl<'a> PublishSession<'a> {
             && self
                 .sink
                 .retries_return(&message.routing_key, message.envelope_id);
-        let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
+        let exchange = &self.sink.config.exchange;
+        let key = &message.routing_key;
         if is_returned {
             // Returns are matched by ID and routing key, and senders may repeat an ID.
             for other in self

@@ -120,7 +120,8 @@ impl<'a> ConsumeSession<'a> {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<SessionEnd, ClientError> {
-        let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
+        let mut acks = Vec::new();
+        let mut deliveries = Vec::new();
         let mut stopped = std::pin::pin!(stop.cancelled());
         let mut is_stopping = false;
         // Refreshes `is_suspended`.
@@ -139,7 +140,8 @@ impl<'a> ConsumeSession<'a> {
                 Phase::Consuming if accepts_deliveries => self.source.position.deadline(),
                 Phase::Idle | Phase::Consuming => None,
             };
-            let (consumer, max) = (&mut self.consumer, self.source.config.prefetch.into());
+            let consumer = &mut self.consumer;
+            let max = self.source.config.prefetch.into();
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopping => {

@@ -58,7 +58,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             };
             return self.connection.settle(link, &delivery, state);
         }
-        let (shared, identity) = (&self.shared, self.identity.as_ref());
+        let shared = &self.shared;
+        let identity = self.identity.as_ref();
         let is_allowed = |to: &str| {
             shared.config.options.amqp.anonymous_relay
                 && identity.is_some_and(|identity| identity.permissions.allows(to, Role::Sender))
@@ -69,7 +70,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 incoming.offer_to(link, (index, address), delivery, Instant::now());
             }
             _ => {
-                let (op, cause) = (RefusedOp::Publish, RefusedCause::NotAuthorized);
+                let op = RefusedOp::Publish;
+                let cause = RefusedCause::NotAuthorized;
                 shared.metrics.count_rejection(op, cause);
                 shared.cx.record_rejection(&Rejection {
                     principal: identity.map(|identity| identity.principal().to_string()),

@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn condition_means_the_same_in_a_rejection_a_detach_and_a_close() {
-        let (waits, uncertain) = (Outcome::Unavailable, Outcome::Uncertain);
+        let waits = Outcome::Unavailable;
+        let uncertain = Outcome::Uncertain;
         let full = Outcome::Refused(Refusal::QueueFull);
         let too_large = Outcome::Refused(Refusal::TooLarge);
         let invalid = Outcome::Refused(Refusal::Rejected);
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn rabbitmq_signals_full_queues_and_unroutable_messages_without_an_error() {
-        let (rejected, released) = (DeliveryState::Rejected(None), DeliveryState::Released);
+        let rejected = DeliveryState::Rejected(None);
+        let released = DeliveryState::Released;
         for (state, address, is_rabbitmq, expected) in [
             (
                 &rejected,

@@ -146,8 +146,10 @@ mod tests {
     /// Forwards 1000 messages to a destination that takes one at a time and needs `millis(number)`
     /// for each. Returns how many locks expired, and the final window.
     fn drain(apparent_lock: Duration, millis: impl Fn(u32) -> u64) -> (usize, u32) {
-        let (mut prefetch, mut now) = (Prefetch::new(128, true), Instant::now());
-        let (mut held, mut expired) = (VecDeque::new(), 0);
+        let mut prefetch = Prefetch::new(128, true);
+        let mut now = Instant::now();
+        let mut held = VecDeque::new();
+        let mut expired = 0;
         for number in 0..1000 {
             while held.len() < prefetch.window() as usize {
                 held.push_back(MessageLock::new(apparent_lock, held.len(), now));
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn slow_destination_that_takes_messages_in_parallel_gets_the_full_window() {
-        let (mut prefetch, mut now) = (Prefetch::new(128, true), Instant::now());
+        let mut prefetch = Prefetch::new(128, true);
+        let mut now = Instant::now();
         for _ in 0..10 {
             let lock = |depth| MessageLock::new(Duration::from_secs(60), depth, now);
             let locks = Vec::from_iter((0..prefetch.window() as usize).map(lock));

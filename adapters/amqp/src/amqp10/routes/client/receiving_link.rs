@@ -263,7 +263,8 @@ impl<'a> ReceivingLink<'a> {
         else {
             return false;
         };
-        let (route, address) = (&reader.config.route.name, &reader.config.address);
+        let route = &reader.config.route.name;
+        let address = &reader.config.address;
         let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
         warn!(%route, reason, "message is undeliverable");
         reader.metrics.set_problem(route, Some(&reason));

@@ -136,7 +136,8 @@ impl NodeWriter {
         &mut self,
         connection: &mut BrokerConnection,
     ) -> Result<SendingLink<'_>, ClientError> {
-        let (route, address) = (&self.config.route, &*self.config.address);
+        let route = &self.config.route;
+        let address = &*self.config.address;
         let replies = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
             ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
@@ -178,7 +179,8 @@ impl NodeWriter {
     /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
     fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, (Outcome, String)> {
         let route = &self.config.route;
-        let (size, limit) = (envelope.payload.len(), route.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = route.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
@@ -334,7 +336,8 @@ impl SendingLink<'_> {
 
     fn send(&mut self, delivery: Delivery, connection: &mut BrokerConnection, now: Instant) {
         let writer = &*self.writer;
-        let (config, envelope) = (&writer.config, &*delivery.envelope);
+        let config = &writer.config;
+        let envelope = &*delivery.envelope;
         if config.route.is_request && !writer.sink.is_pending(delivery.id) {
             return;
         }
@@ -377,7 +380,8 @@ impl SendingLink<'_> {
         };
         add(&writer.metrics.republished, delivery.attempt > 0);
         if presettled {
-            let (copies, dropped) = (1, 0);
+            let copies = 1;
+            let dropped = 0;
             return self
                 .completed
                 .push((delivery.id, Outcome::Published { copies, dropped }));

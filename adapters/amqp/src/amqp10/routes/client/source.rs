@@ -148,11 +148,10 @@ impl NodeReader {
             // In a stream, the offsets of the messages show where the link has started.
             request.set_filter(name, value, self.stream.is_none());
         }
-        let (config, address) = (&self.config, &*self.config.address);
-        let (route, is_rabbitmq) = (
-            &config.route.name,
-            connection.product() == Product::RabbitMq,
-        );
+        let config = &self.config;
+        let address = &*self.config.address;
+        let route = &config.route.name;
+        let is_rabbitmq = connection.product() == Product::RabbitMq;
         let wants_subscription = config.wants_subscription() && may_be_topic(&config.from, address);
         // RabbitMQ has no durable subscriptions, and would declare a queue with this durability.
         let is_durable = wants_subscription && !is_rabbitmq;

@@ -68,7 +68,8 @@ impl PendingRequests {
             requests.retain(|_, request| request.completer.is_pending(request.id));
             *sweep_at = MIN_SWEEP_THRESHOLD.max(2 * requests.len());
         }
-        let (correlation, properties) = (random_id(), &mut request.properties);
+        let correlation = random_id();
+        let properties = &mut request.properties;
         properties.reply_to = Some(self.address.clone());
         properties.correlation_id = Value::String(correlation.clone());
         properties.message_id = properties.correlation_id.clone();

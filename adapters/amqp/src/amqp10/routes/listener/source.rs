@@ -155,7 +155,8 @@ impl IncomingLinks {
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
-        let (config, metrics) = (&entry.address.config, &self.sender.metrics);
+        let config = &entry.address.config;
+        let metrics = &self.sender.metrics;
         let intake = Intake {
             route: &config.route,
             address: &config.from.address,
@@ -169,7 +170,8 @@ impl IncomingLinks {
         };
         let converted = intake.read((&delivery, decode(&delivery)), now);
         delivery.message = Bytes::new();
-        let (permissions, envelope) = (&self.sender.permissions, &converted.0);
+        let permissions = &self.sender.permissions;
+        let envelope = &converted.0;
         if !permissions.may_send(&config.from.address, &config.route, envelope) {
             // A dead letter could be replayed, which would bypass the ACL.
             let outcome = Outcome::Dropped(DropCause::NotAuthorized);

@@ -100,7 +100,8 @@ impl PropertyMapper<'_> {
         message: &Message,
         headers: &mut Headers,
     ) -> Result<(), HeadersError> {
-        let (header, properties) = (&message.header, &message.properties);
+        let header = &message.header;
+        let properties = &message.properties;
         let texts = [
             (CONTENT_ENCODING, properties.content_encoding.as_deref()),
             (TO, properties.to.as_deref()),
@@ -280,8 +281,10 @@ pub(super) fn from_headers(
 
 /// Sets the property that the envelope header `name` holds, or its equivalent.
 fn set_property(message: &mut Message, name: &str, text: &str, value_type: HeaderType) {
-    let (header, properties) = (&mut message.header, &mut message.properties);
-    let (owned, typed) = (|| Some(Box::from(text)), || from_text(text, value_type));
+    let header = &mut message.header;
+    let properties = &mut message.properties;
+    let owned = || Some(Box::from(text));
+    let typed = || from_text(text, value_type);
     let annotate = |section: &mut Value, name: &str| {
         if is_forwarded(name) {
             insert(section, Value::Symbol(name.into()), typed());

@@ -184,7 +184,8 @@ fn random_settings(random: &mut StdRng) -> RouteSettings {
 
 impl Simulation {
     pub(super) fn new(seed: u64, fault: Option<Fault>, trace: bool) -> Self {
-        let (mut random, now) = (StdRng::seed_from_u64(seed), Instant::now());
+        let mut random = StdRng::seed_from_u64(seed);
+        let now = Instant::now();
         let mut settings = random_settings(&mut random);
         if random.random_bool(0.15) {
             settings.on_unroutable = Unroutable::DeadLetter;
@@ -327,7 +328,8 @@ impl Simulation {
         limit: Duration,
         is_done: fn(&Self) -> bool,
     ) -> Result<(), Violation> {
-        let (end, mut next_evidence) = (self.now + limit, self.now);
+        let end = self.now + limit;
+        let mut next_evidence = self.now;
         while !is_done(self) {
             if next_evidence <= self.now {
                 self.publish_behind_waiting();
@@ -470,7 +472,8 @@ impl Simulation {
     fn activate(&mut self) {
         self.epoch += 1;
         self.log(format_args!("{:?} {:?}", self.settings, self.options));
-        let (settings, sink) = (self.settings.clone(), self.sink_state());
+        let settings = self.settings.clone();
+        let sink = self.sink_state();
         self.core.reconfigure(self.epoch, settings, sink, self.now);
     }
 
@@ -769,7 +772,8 @@ impl Simulation {
         } else {
             self.random.random_range(0..8)
         };
-        let (mut results, mut is_poisoned) = (Vec::new(), false);
+        let mut results = Vec::new();
+        let mut is_poisoned = false;
         for _ in 0..if self.is_silent { 0 } else { replies } {
             let Some(id) = self.wire.front().map(|delivery| number(&delivery.envelope)) else {
                 break;

@@ -32,7 +32,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     pub(super) fn poll_blocked_acks(&mut self, cx: &Context<'_>) {
-        let (now, acks) = (self.now, &mut self.acks.queue);
+        let now = self.now;
+        let acks = &mut self.acks.queue;
         self.blocked_acks.retain(|blocked| {
             let is_expired = blocked.deadline <= now;
             if is_expired {

@@ -92,7 +92,8 @@ impl<I: PublishHandlerFactory> ServedConnection<I> {
 
 impl<I: PublishHandlerFactory> IdleConnection<I> {
     fn into_driver(self) -> ConnectionDriver<I> {
-        let (server, session) = (self.server, Arc::clone(self.client_handle.session()));
+        let server = self.server;
+        let session = Arc::clone(self.client_handle.session());
         let is_anonymous = session.key().principal.is_anonymous();
         ConnectionDriver {
             stream: self.stream,

@@ -83,17 +83,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn subscribers_that_never_catch_up_take_a_tenth_of_the_time() {
         let reservation = MemoryBudget::new(1 << 20).queue_reservation();
-        let (limits, metrics) = (QueueLimits::default(), Default::default());
+        let limits = QueueLimits::default();
+        let metrics = Default::default();
         let queue = OutboundQueue::new(limits, metrics, reservation, Persister::default());
         let session = Session::for_test("slow", queue);
-        let (mut pacing, start, mut paused) = (Pacing::default(), Instant::now(), Duration::ZERO);
+        let mut pacing = Pacing::default();
+        let start = Instant::now();
+        let mut paused = Duration::ZERO;
         while start.elapsed() < Duration::from_secs(1000) {
             let now = Instant::now();
             if !pacing.may_pause(now) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
-            let (session, caught_up) = (session.clone(), CancellationToken::new());
+            let session = session.clone();
+            let caught_up = CancellationToken::new();
             pacing.pause(vec![BehindSubscriber { session, caught_up }], now);
             poll_fn(|cx| {
                 pacing.poll(cx, Instant::now());

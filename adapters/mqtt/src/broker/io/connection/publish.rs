@@ -239,7 +239,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if self.server.mqtt().routes_only {
             return (PublishVerdict::NoSubscribers, dispatched);
         }
-        let (origin, now) = (self.session.number(), self.now);
+        let origin = self.session.number();
+        let now = self.now;
         let topic = publish.topic.clone();
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
@@ -419,14 +420,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         } = rejection;
         let bit = 1u32 << cause.index();
         if self.logged_causes & bit == 0 {
-            let (record, topic) = (
-                ConnectRejection::new(code, cause),
-                topic.map(TopicName::as_str),
-            );
+            let record = ConnectRejection::new(code, cause);
+            let topic = topic.map(TopicName::as_str);
             self.server
                 .record_rejection(&self.client_handle, RefusedOp::Publish, record, topic);
         }
-        let (code, cause) = (HexCode(code), cause.as_str());
+        let code = HexCode(code);
+        let cause = cause.as_str();
         let topic = topic.map(|topic| tracing::field::debug(Untrusted(topic.as_str())));
         if self.logged_causes & bit == 0 {
             let principal = self.client_handle.identity().principal();

@@ -27,7 +27,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             ReasonCode::NotAuthorized,
         ));
         let data = auth.properties.data.unwrap_or_default();
-        let (security, listener) = (self.server.cx.security(), &self.server.config);
+        let security = self.server.cx.security();
+        let listener = &self.server.config;
         let (reason, auth_data) = match (auth.reason, self.reauth.take()) {
             (ReasonCode::ReAuthenticate, None) => {
                 let Ok((challenge, server_first)) = ScramLogin::start(security, listener, &data)

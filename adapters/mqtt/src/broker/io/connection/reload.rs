@@ -19,7 +19,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         let login = self.client_handle.login();
         let access = server.permissions_of(&login).ok();
-        let (methods, identity) = (&server.config.common.auth, &login.identity);
+        let methods = &server.config.common.auth;
+        let identity = &login.identity;
         let access =
             access.filter(|_| identity.has_method_of(methods) && server.knows(methods, identity));
         let access = access.ok_or(DisconnectRequest::Revoked)?;

@@ -75,10 +75,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     ) {
         let filter = subscription.filter.as_ref().ok();
         if self.logged_filters < MAX_LOGGED_FILTERS {
-            let (rejection, name) = (
-                ConnectRejection::new(code, cause),
-                filter.map(|filter| filter.as_str()),
-            );
+            let rejection = ConnectRejection::new(code, cause);
+            let name = filter.map(|filter| filter.as_str());
             self.server.record_rejection(
                 &self.client_handle,
                 RefusedOp::Subscribe,
@@ -87,7 +85,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             );
         }
         let filter = filter.map(|filter| tracing::field::debug(Untrusted(filter.as_str())));
-        let (code, cause) = (HexCode(code), cause.as_str());
+        let code = HexCode(code);
+        let cause = cause.as_str();
         let principal = self.client_handle.identity().principal();
         if self.logged_filters < MAX_LOGGED_FILTERS {
             info!(

@@ -93,7 +93,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         server.claim_ownerless_queue(&login);
         let key = server.session_key(&login);
         let table_key = server.table_key(&key);
-        let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
+        let is_new = !server.sessions.contains(&table_key);
+        let has_permission = !access.is_empty();
         let is_full = server.is_full() || server.tenant.slots.is_full();
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
@@ -214,7 +215,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     }
 
     async fn acquire(&self, request: &SessionRequest) -> Result<SessionGuard, ConnectRejection> {
-        let (server, sessions) = (self.server, &self.server.sessions);
+        let server = self.server;
+        let sessions = &self.server.sessions;
         // A removed user must not keep its replacement from using the client ID.
         let is_abandoned = |session: &Session| {
             let is_known = |identity| server.knows(&server.group_auth, &identity);

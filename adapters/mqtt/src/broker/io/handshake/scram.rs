@@ -28,7 +28,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         connect: &Connect,
     ) -> Result<Identity, Option<ConnectRejection>> {
         let server = self.server;
-        let (security, listener) = (server.cx.security(), &server.config);
+        let security = server.cx.security();
+        let listener = &server.config;
         let reject = |error: LoginError| Some(ConnectRejection::from(error));
         let client_first = connect.properties.authentication_data.as_deref();
         let started = ScramLogin::start(security, listener, client_first.unwrap_or_default());

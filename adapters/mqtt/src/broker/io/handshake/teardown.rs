@@ -136,7 +136,8 @@ fn publish_event<I: PublishHandlerFactory>(
     event: ClientEvent,
 ) {
     if !stop.is_cancelled() || server.sessions.stores_all_wills {
-        let (successor, client) = (server.successor(), &connected.session_guard.client_handle);
+        let successor = server.successor();
+        let client = &connected.session_guard.client_handle;
         let current = successor.as_deref().unwrap_or(server);
         current.handlers.publish_event(client, event);
     }

@@ -30,7 +30,8 @@ fn member(router: &Router, id: &str, window: usize) -> Arc<Session> {
 /// Pulls the session's queued topics without acknowledging them.
 fn sent(session: &Session) -> Vec<String> {
     let mut copies = VecDeque::new();
-    let (bytes, window) = (usize::MAX, usize::MAX);
+    let bytes = usize::MAX;
+    let window = usize::MAX;
     session
         .outbound()
         .pull(PullLimits { bytes, window }, &mut copies);
@@ -77,7 +78,8 @@ fn each_strategy_chooses_one_member() {
 fn queued_message_goes_to_the_first_member_with_window_space() {
     let metrics = Arc::new(ListenerMetrics::default());
     let router = router_with(ShareStrategy::RoundRobin, &metrics);
-    let (slow, fast) = (member(&router, "slow", 1), member(&router, "fast", 2));
+    let slow = member(&router, "slow", 1);
+    let fast = member(&router, "fast", 2);
     send(&router, 0..6);
     assert_eq!(
         (sent(&slow), sent(&fast)),
@@ -114,7 +116,8 @@ fn publish_that_races_with_the_last_member_leaving_finds_no_member() {
 fn unacknowledged_messages_return_to_the_group_in_order() {
     let metrics = Arc::new(ListenerMetrics::default());
     let router = router_with(ShareStrategy::Sticky, &metrics);
-    let (leaving, other) = (member(&router, "gone", 3), member(&router, "other", 2));
+    let leaving = member(&router, "gone", 3);
+    let other = member(&router, "other", 2);
     send(&router, 0..6);
     assert_eq!(sent(&other), ["3", "4"]);
     router.unsubscribe(&leaving, [&b"$share/g/t/#"[..]]);
@@ -148,7 +151,8 @@ fn set_receiver(session: &Session, window: usize, max_packet_bytes: usize) {
 fn oversized_message_goes_to_another_member_or_is_dropped() {
     let metrics = Arc::new(ListenerMetrics::default());
     let router = router_with(ShareStrategy::Sticky, &metrics);
-    let (small, large) = (member(&router, "small", 9), member(&router, "large", 9));
+    let small = member(&router, "small", 9);
+    let large = member(&router, "large", 9);
     // `t/1` at QoS 1 is a packet of 10 bytes.
     set_receiver(&small, 9, 9);
     send(&router, [1]);
@@ -165,7 +169,8 @@ fn oversized_message_goes_to_another_member_or_is_dropped() {
 #[test]
 fn ineligible_message_does_not_block_a_member() {
     let router = router_with(ShareStrategy::RoundRobin, &Arc::default());
-    let (large, small) = (member(&router, "large", 1), member(&router, "small", 9));
+    let large = member(&router, "large", 1);
+    let small = member(&router, "small", 9);
     set_receiver(&small, 9, 9);
     send(&router, [1, 2]);
     assert_eq!(sent(&large), ["1"]);
@@ -260,7 +265,8 @@ async fn recreated_group_leaves_no_stale_rows() {
         ..Process::default()
     });
     let (stored, _lease) = lease_listeners(&cx).await.unwrap().unwrap();
-    let (writer, bodies) = (stored.writer, stored.bodies);
+    let writer = stored.writer;
+    let bodies = stored.bodies;
     let journal = Arc::clone(&writer) as Arc<dyn Journal>;
     let settings = share_settings(
         ShareStrategy::default(),

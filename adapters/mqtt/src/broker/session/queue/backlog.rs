@@ -183,7 +183,8 @@ impl Backlog {
             return None;
         }
         let first = self.stored.front()?;
-        let (mut last, mut bytes) = (first.seq, first.cost);
+        let mut last = first.seq;
+        let mut bytes = first.cost;
         for copy in self.stored.iter().take(self.cache).skip(1) {
             bytes += copy.cost;
             if bytes > READ_BYTES {

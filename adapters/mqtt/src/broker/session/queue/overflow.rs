@@ -79,7 +79,8 @@ impl OutboundQueue {
         mut copy: MessageCopy,
         blocked_slot: Option<&BlockedPublishSlot>,
     ) -> (EnqueueResult, JournalToken) {
-        let (reservation, persister) = (&mut self.reservation, &self.persister);
+        let reservation = &mut self.reservation;
+        let persister = &self.persister;
         self.blocked.retain(|(copy, registration)| {
             let abandoned = registration.is_abandoned();
             if abandoned {

@@ -18,7 +18,8 @@ impl OutboundQueue {
         recipient: Recipient,
         persistent: bool,
     ) -> PushResult {
-        let (qos0, cost) = (copy.qos == QoS::AtMostOnce, copy.message.cost());
+        let qos0 = copy.qos == QoS::AtMostOnce;
+        let cost = copy.message.cost();
         let offline = self.client != ClientState::Online;
         let queues_offline = persistent && (!qos0 || self.limits.qos0_offline);
         if self.has_ended() || (offline && !queues_offline) {

@@ -94,7 +94,8 @@ impl SourceFilters {
             .0
             .iter()
             .position(|entry| entry.id == id && matches(&entry))?;
-        let (older, current) = (&self.0[..position], &self.0[position]);
+        let older = &self.0[..position];
+        let current = &self.0[position];
         let has_copy = |entry: &SourceFilter| {
             entry.status == SubscriptionStatus::Granted
                 && (!publish.retain || entry.generation == current.generation)

@@ -124,13 +124,15 @@ impl RouteInput {
         message: ClientMessage<'_>,
         requester: Option<Requester>,
     ) -> Result<Option<PublishVerdict>, PublishRejection> {
-        let (serial, client) = (message.serial, message.client);
+        let serial = message.serial;
+        let client = message.client;
         let mut envelope = message.envelope();
         let result = self.fill(&message, &mut envelope);
         if !self.route().keeps_names() && !client.access().may_route(self.route(), &envelope) {
             return Err(not_authorized());
         }
-        let (mut tag, mut verdict) = (serial, None);
+        let mut tag = serial;
+        let mut verdict = None;
         if let Some(requester) = requester {
             verdict = (self.route().ack_on == AckOn::Sent).then_some(PublishVerdict::Accepted);
             let serial = serial.filter(|_| verdict.is_none());
@@ -150,7 +152,8 @@ impl RouteInput {
 
     /// Makes the route dead-letter a message that exceeds the listener's limit.
     pub(super) fn reject_too_large(&mut self, message: ClientMessage<'_>) {
-        let (serial, bytes) = (message.serial, message.publish.payload.len());
+        let serial = message.serial;
+        let bytes = message.publish.payload.len();
         let mut envelope = message.envelope();
         let _: Result<(), HeadersError> = self.fill(&message, &mut envelope);
         let payload = match bytes {
@@ -170,7 +173,9 @@ impl RouteInput {
         message: &ClientMessage<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), HeadersError> {
-        let (publish, client, serial) = (message.publish, message.client, message.serial);
+        let publish = message.publish;
+        let client = message.client;
+        let serial = message.serial;
         let config = &self.source.config;
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
         // A will has no serial, and no client that could send it again.

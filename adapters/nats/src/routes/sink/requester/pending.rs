@@ -65,7 +65,8 @@ impl Expected {
                 },
                 false,
             ) => {
-                let (max, payloads) = (max_replies.unwrap_or(MAX_JOINED), Vec::new());
+                let max = max_replies.unwrap_or(MAX_JOINED);
+                let payloads = Vec::new();
                 (Self::Joined { max, payloads }, window.or(Some(JOIN_WINDOW)))
             }
         }

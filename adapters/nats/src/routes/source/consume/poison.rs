@@ -54,7 +54,8 @@ pub(super) async fn find_malformed(
     let Ok(state) = consumer_state(api, bound).await else {
         return Vec::new();
     };
-    let (first, last) = (state.ack_floor + 1, state.last_stream_seq);
+    let first = state.ack_floor + 1;
+    let last = state.last_stream_seq;
     let mut found = Vec::new();
     for seq in first..=last.min(first + MAX_INSPECTED) {
         let stored = match get_message(api, stream, seq).await {
@@ -80,7 +81,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn single_server_restart_is_not_suspected() {
-        let (wait, mut now) = (Duration::from_secs(30), Instant::now());
+        let wait = Duration::from_secs(30);
+        let mut now = Instant::now();
         let mut detector = PoisonDetector::default();
         detector.on_connection_lost(now);
         assert!(!detector.is_suspected(now, wait));

@@ -102,7 +102,8 @@ impl<'a> ConsumerSession<'a> {
         if !connection.server_info.has_inbox {
             return Err(reason::NO_INBOX);
         }
-        let (client, server_info) = (connection.client.clone(), connection.server_info.clone());
+        let client = connection.client.clone();
+        let server_info = connection.server_info.clone();
         let api = JetStreamApi::new(client.clone(), &consumer.api_prefix);
         let bound = context
             .drive(
@@ -293,10 +294,8 @@ impl<'a> ConsumerSession<'a> {
     }
 
     fn next_deadline(&self, phase: &Phase, now: Instant) -> Option<Instant> {
-        let (mut steps, mut due) = (
-            [None; 3],
-            [self.consumer.pending.next_deadline(), None, None],
-        );
+        let mut steps = [None; 3];
+        let mut due = [self.consumer.pending.next_deadline(), None, None];
         match phase {
             Phase::Idle { since } => {
                 steps = [RETURN_DELAY, MIN_IDLE, MAX_IDLE].map(|delay| Some((*since)? + delay));
@@ -336,7 +335,8 @@ impl<'a> ConsumerSession<'a> {
     }
 
     async fn state(&mut self) -> Result<ConsumerState, Disconnect> {
-        let (api, bound) = (self.api.clone(), self.bound.clone());
+        let api = self.api.clone();
+        let bound = self.bound.clone();
         Ok(self.request(consumer_state(&api, &bound)).await??)
     }
 
@@ -403,10 +403,8 @@ impl<'a> ConsumerSession<'a> {
             send(&self.client, subject, AckKind::Nak, None).await?;
         }
         // Once the last one is confirmed, a pull request gets these messages before any new one.
-        let (client, nak) = (
-            self.client.clone(),
-            OutgoingMessage::new(last, AckKind::Nak.to_payload()),
-        );
+        let client = self.client.clone();
+        let nak = OutgoingMessage::new(last, AckKind::Nak.to_payload());
         if let Err(error) = self
             .request(client.request(&nak, client.response_timeout()))
             .await?
@@ -430,7 +428,8 @@ impl<'a> ConsumerSession<'a> {
                 pulling.recovery = None;
                 self.consumer.source.set_state(ConnectionState::Connected);
             } else if recovery.is_slow() && !self.consumer.received.is_empty() {
-                let (BoundConsumer { stream, name, .. }, missing) = (&self.bound, recovery.missing);
+                let BoundConsumer { stream, name, .. } = &self.bound;
+                let missing = recovery.missing;
                 let reason = format!(
                     "waiting up to ack_wait for {missing} earlier messages of stream {stream} that \
                      consumer {name} has not had acknowledged"
@@ -465,7 +464,8 @@ impl<'a> ConsumerSession<'a> {
         if !self.consumer.exhausted.has_work(&self.bound) {
             return Ok(());
         }
-        let (api, bound) = (self.api.clone(), self.bound.clone());
+        let api = self.api.clone();
+        let bound = self.bound.clone();
         let filters = self.consumer.spec.filters.clone();
         if let Some(scan) = self.consumer.exhausted.scan(&self.consumer.pending) {
             let found = self.request(scan.run(&api, &bound, &filters)).await?;
@@ -502,7 +502,8 @@ impl<'a> ConsumerSession<'a> {
         phase: &mut Phase,
         message: Option<IncomingMessage>,
     ) -> Result<(), Disconnect> {
-        let (now, metrics) = (Instant::now(), &*self.context.metrics);
+        let now = Instant::now();
+        let metrics = &*self.context.metrics;
         let Phase::Pulling(pulling) = phase else {
             match message {
                 Some(message) if message.status.is_some() => {}

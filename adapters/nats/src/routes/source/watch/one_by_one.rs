@@ -18,11 +18,13 @@ impl BucketSource {
         after: Option<u64>,
         metrics: &BrokerMetrics,
     ) -> Result<(), ApiError> {
-        let (stream, only_last) = (self.stream.clone(), after.is_none());
+        let stream = self.stream.clone();
+        let only_last = after.is_none();
         let next_after = |revision| next_change(api, &stream, filter, revision, only_last);
         let mut next = next_after(after.unwrap_or(0)).await?;
         while let Some(change) = next {
-            let (revision, time) = (change.revision, change.timestamp);
+            let revision = change.revision;
+            let time = change.timestamp;
             next = next_after(revision).await?;
             while self.source.outstanding() >= MAX_IN_FLIGHT as usize {
                 self.source.acks(&mut self.acks).await;

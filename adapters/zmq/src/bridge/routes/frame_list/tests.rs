@@ -22,7 +22,8 @@ fn write(list: &FrameList, message: ParsedMessage) -> Result<Vec<Bytes>, FrameEr
 /// back unchanged.
 #[track_caller]
 fn assert_round_trip(templates: &[&str], message: &[&'static [u8]], expected: [&str; 3]) {
-    let (list, message) = (list(templates), frames(message));
+    let list = list(templates);
+    let message = frames(message);
     let read = list.read(&message).unwrap();
     let header = read.headers.get("n").unwrap_or_default().as_bytes();
     assert_eq!(

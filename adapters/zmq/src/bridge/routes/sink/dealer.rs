@@ -205,7 +205,8 @@ impl DealerSink {
             let reply = self.read_reply(request, frames).ok()?;
             return sender.send(reply).then_some(());
         };
-        let (completer, delivery) = (request.completer.clone(), request.delivery);
+        let completer = request.completer.clone();
+        let delivery = request.delivery;
         let mut reply = self.read_reply(&request, frames);
         if let Ok(first) = &mut reply
             && request.accepts_several_replies

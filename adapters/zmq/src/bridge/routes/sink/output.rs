@@ -75,7 +75,8 @@ impl RouteOutput {
     }
 
     fn build_frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
-        let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
+        let size = envelope.payload.len();
+        let limit = self.max_message_bytes;
         if size > limit {
             let socket = &self.socket;
             let reason =

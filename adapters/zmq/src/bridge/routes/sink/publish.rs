@@ -43,7 +43,8 @@ impl PubSink {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let socket_context = Arc::clone(&self.socket_context);
         let mut disconnects = socket_context.socket.monitor(EventKind::DISCONNECTED);
-        let (mut dropped_events, mut batch) = (0, Vec::new());
+        let mut dropped_events = 0;
+        let mut batch = Vec::new();
         // The number of peers at their high-water mark when a message last had to wait.
         let mut full_peers = 0;
         loop {
@@ -188,7 +189,8 @@ impl PubSink {
             .filter_map(|delivery| Some((delivery, sink.prepare(delivery)?)));
         let messages: Vec<_> = prepared.collect();
         let mut results = Vec::with_capacity(messages.len());
-        let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
+        let mut waiting = Vec::new();
+        let mut waiting_keys = HashSet::new();
         let mut core = self.socket_context.core();
         for (delivery, frames) in messages {
             let is_live =

@@ -30,7 +30,9 @@ pub(crate) struct PushSink {
 impl PushSink {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let socket_context = &*self.socket_context;
-        let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut unsent = VecDeque::new();
+        let mut results = Vec::new();
         loop {
             let deliveries =
                 socket_context.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES);
@@ -39,7 +41,8 @@ impl PushSink {
                 () = stop.cancelled() => return,
                 index = deliveries => index,
             };
-            let (sink, count) = (&mut self.sinks.routes[index], batch.len());
+            let sink = &mut self.sinks.routes[index];
+            let count = batch.len();
             let prepared = batch.drain(..);
             unsent.extend(prepared.filter_map(|next| Some((next.id, sink.prepare(&next)?))));
             loop {

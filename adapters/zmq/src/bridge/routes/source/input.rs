@@ -202,7 +202,8 @@ impl RouteInput {
             authorize(&topic)?;
         }
         if payload.len() > self.max_message_bytes {
-            let (size, limit) = (payload.len(), self.max_message_bytes);
+            let size = payload.len();
+            let limit = self.max_message_bytes;
             let reason = format!(
                 "the payload has {size} bytes; `max_message_bytes` of socket {:?} is {limit}",
                 self.socket

@@ -202,7 +202,8 @@ impl RouterSource {
     /// Handles a failed request according to `on_error`.
     fn fail(&self, reply_to: &ReplyAddress, outcome: &Outcome) {
         let failure = RequestFailure::of(outcome);
-        let (code, text) = (failure.as_str(), describe_failure(failure));
+        let code = failure.as_str();
+        let text = describe_failure(failure);
         debug!(
             socket = &*self.socket_context.config.name,
             code, "request failed"

@@ -101,7 +101,8 @@ impl SubSource {
     }
 
     fn read_batch(&mut self, first: Message) -> usize {
-        let (socket_context, inputs) = (&self.socket_context, &mut self.inputs);
+        let socket_context = &self.socket_context;
+        let inputs = &mut self.inputs;
         socket_context.read_batch(first, |peer, frames, now| {
             let topic = frames.first().map_or(&[][..], |topic| topic);
             if !peer.login.permissions.read().may_publish(topic) {

@@ -175,7 +175,8 @@ impl Workload {
     /// Pushes as fast as flow control allows, timing a sample of the receipts.
     async fn run_pushes(&self, pusher: &Pusher, progress: &BenchProgress, stats: &mut WorkerStats) {
         let mut receipts = JoinSet::new();
-        let (mut sent, mut failures) = (0u64, 0);
+        let mut sent = 0u64;
+        let mut failures = 0;
         while progress.is_running() && failures < MAX_FAILURES {
             if let Some(result) = receipts.try_join_next() {
                 failures += u32::from(!self.record_receipt(result.ok(), stats));

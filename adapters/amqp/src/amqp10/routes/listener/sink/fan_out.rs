@@ -13,7 +13,8 @@ use crate::amqp10::routes::listener::unsettled::DeliveryOwner;
 impl OutgoingAddress {
     /// Copies each message to the receivers whose filter matches, until `stop`.
     pub(crate) async fn run_fan_out(self: Arc<Self>, stop: CancellationToken) {
-        let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut outcomes = Vec::new();
         loop {
             let next = poll_fn(|cx| self.queue.lock().sink.poll_recv_many(cx, &mut batch, BATCH));
             if stop.run_until_cancelled(next).await.flatten().is_none() {
@@ -24,7 +25,8 @@ impl OutgoingAddress {
                 .filter_map(|delivery| self.prepare(delivery))
             {
                 let message = Arc::new(message);
-                let (mut copies, mut dropped) = (0, 0);
+                let mut copies = 0;
+                let mut dropped = 0;
                 self.copies.lock().retain(|receiver| {
                     if receiver.matches(&self.config.address, &message.subject) {
                         match receiver.try_send(&message) {

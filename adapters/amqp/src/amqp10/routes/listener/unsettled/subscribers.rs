@@ -57,7 +57,8 @@ pub(crate) struct Subscriber {
 impl Subscriber {
     /// Returns whether the link has to wait before it sends again. `waker` is then woken.
     pub(crate) fn is_backing_off(&self, waker: &Waker) -> bool {
-        let (mut backoff, mut cx) = (self.backoff.lock(), Context::from_waker(waker));
+        let mut backoff = self.backoff.lock();
+        let mut cx = Context::from_waker(waker);
         backoff.take_if(|timer| timer.as_mut().poll(&mut cx).is_ready());
         backoff.is_some()
     }
@@ -104,7 +105,8 @@ impl SubscriberCopy {
         let DeliveryOwner::Subscriber(copy) = &message.owner else {
             return Some(message);
         };
-        let (subscriber, seq) = (Arc::clone(&copy.subscriber), copy.seq);
+        let subscriber = Arc::clone(&copy.subscriber);
+        let seq = copy.seq;
         if let Some(delay) = message.retry_delay() {
             *subscriber.backoff.lock() = Some(Box::pin(tokio::time::sleep(delay)));
         }
@@ -179,7 +181,8 @@ impl Subscribers {
         delivery: Option<&Arc<(DeliveryId, u64)>>,
     ) -> usize {
         self.next_seq += 1;
-        let (bytes, mut missed) = (message.content_bytes() + OVERHEAD, 0);
+        let bytes = message.content_bytes() + OVERHEAD;
+        let mut missed = 0;
         for (subscriber, stall) in &self.links {
             if stall.is_some() {
                 missed += 1;
