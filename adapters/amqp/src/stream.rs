@@ -189,7 +189,8 @@ impl StreamPosition {
     pub(crate) fn rewind(&mut self, now: SystemTime) -> Option<Start> {
         self.latest = self.position();
         self.unfinished.clear();
-        (self.phase, self.deadline) = (Phase::Reading, None);
+        self.phase = Phase::Reading;
+        self.deadline = None;
         let next_phase = self.next_phase.take();
         Some(match self.latest {
             Some(Position::First) => Start::Named("first"),

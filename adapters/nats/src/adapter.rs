@@ -93,7 +93,8 @@ impl Adapter for NatsAdapter {
         };
         if source.bucket.is_some() {
             let reason = Support::No("a bucket watch can skip intermediate values");
-            (caps.acks, caps.redelivers) = (reason, reason);
+            caps.acks = reason;
+            caps.redelivers = reason;
             caps.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
             caps.is_queue = true;
@@ -101,10 +102,12 @@ impl Adapter for NatsAdapter {
             caps.native_dead_letters = NativeDeadLetters::Yes;
             caps.dead_letter_overflow = DeadLetterOverflow::Block;
         } else {
-            (caps.acks, caps.redelivers) = (Support::No(NOT_STORED), Support::No(NOT_STORED));
+            caps.acks = Support::No(NOT_STORED);
+            caps.redelivers = Support::No(NOT_STORED);
             // The server disconnects a subscriber that stops reading, so bursts need a larger
             // buffer.
-            (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
+            caps.backpressure = false;
+            caps.buffer = (8192, 64 << 20);
             let in_group = "across the members of a queue group";
             caps.out_of_order_reason = source.queue.is_some().then_some(in_group);
             caps.readers_compete = source.queue.is_some();

@@ -209,13 +209,15 @@ impl TokenSource {
                 };
                 let expires_at = requested_at + lifetime;
                 cache.token = Some((Token { secret, expires_at }, requested_at));
-                (cache.error, cache.due) = (None, requested_at + lifetime * 4 / 5);
+                cache.error = None;
+                cache.due = requested_at + lifetime * 4 / 5;
             }
             Err(error) => {
                 if cache.error.is_none() && cache.token.is_some() {
                     warn!(code = "SEC010", %error, "failed to renew the OAuth token");
                 }
-                (cache.error, cache.due) = (Some(error), Instant::now() + MIN_DELAY);
+                cache.error = Some(error);
+                cache.due = Instant::now() + MIN_DELAY;
             }
         }
     }

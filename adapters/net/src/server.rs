@@ -246,7 +246,8 @@ impl TlsClient {
                 if let Err(reason) = self.verify() {
                     return reason;
                 }
-                (trust, expiry) = (current, self.next_expiry(now));
+                trust = current;
+                expiry = self.next_expiry(now);
             }
             let remaining = expiry.and_then(|expiry| expiry.duration_since(now).ok());
             let pause = remaining.unwrap_or_default().min(CLOCK_CHECK_INTERVAL);

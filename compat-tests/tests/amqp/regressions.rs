@@ -25,7 +25,8 @@ pub(crate) async fn stalled_routes_stay_connected_and_reconnect(rabbit: &Rabbit,
     let [one, other] = names.map(|name| route_table.add_ingress(name, Outcome::Receipt));
     let sources = names.map(|name| {
         let mut source = source(name);
-        (source.queue, source.prefetch) = ("busy".into(), 5);
+        source.queue = "busy".into();
+        source.prefetch = 5;
         source
     });
     one.stall();

@@ -95,7 +95,8 @@ pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
         }),
     ];
     let parameters = shovels.into_iter().enumerate().map(|(index, mut value)| {
-        (value["src-uri"], value["dest-uri"]) = (json!(uri), json!(uri));
+        value["src-uri"] = json!(uri);
+        value["dest-uri"] = json!(uri);
         json!({ "component": "shovel", "vhost": "/", "name": format!("s{index}"), "value": value })
     });
     let folder = tempfile::tempdir().unwrap();

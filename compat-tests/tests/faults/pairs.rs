@@ -554,7 +554,8 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         let mut flow = route.flow();
         if selection == Selection::Soak {
             // A light load, which still fills several files of the store in an hour.
-            (flow.interval, flow.digits) = (Duration::from_millis(1500), 900);
+            flow.interval = Duration::from_millis(1500);
+            flow.digits = 900;
         }
         deployment.spawn_producer(flow, producer);
         if route.destination == "receiver" {

@@ -106,7 +106,8 @@ async fn nothing_is_lost_and_nothing_grows() {
     let pairs = Box::pin(deploy(Selection::Soak)).await;
     let mut driver = Driver::new(pairs.deployment, Some(pairs.routes), driver::seed());
     // Reloads reconnect brokers. Long outages would leave less time for them.
-    (driver.lost_connections, driver.has_long_outages) = (true, false);
+    driver.lost_connections = true;
+    driver.has_long_outages = false;
     let mut samples = Vec::new();
     let mut churn = Churn::new(pairs.listeners);
     let run = async {

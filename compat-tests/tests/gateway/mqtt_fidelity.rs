@@ -109,7 +109,8 @@ fn content(mut publish: Publish, sent: &Publish) -> Publish {
         *left = original;
     }
     publish.properties.message = message.into();
-    (publish.qos, publish.packet_id) = (QoS::AtMostOnce, None);
+    publish.qos = QoS::AtMostOnce;
+    publish.packet_id = None;
     publish
 }
 

@@ -105,7 +105,8 @@ pub(crate) async fn last_profile(
             let profile = serde_json::from_slice(&record.payload).unwrap_or_default();
             return Ok(Some((record, profile)));
         }
-        (end, window) = (start, window * 2);
+        end = start;
+        window = window * 2;
     }
     Ok(None)
 }

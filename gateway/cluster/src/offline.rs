@@ -156,7 +156,8 @@ impl Restore {
         let mut member = member(Arc::clone(&log), Arc::new(MemoryStore::new(0, 0)), lease);
         member.profile.generation = checkpoints.next_generation();
         let mut tail = Tail::default();
-        (tail.next, tail.base) = (bounds.end, base.unwrap_or(bounds.end));
+        tail.next = bounds.end;
+        tail.base = base.unwrap_or(bounds.end);
         let mut writer = Owner::new(member, rand::random(), tail);
         let expiry = writer.lease_expiry();
         let source = self.source;

@@ -259,9 +259,11 @@ impl Owner {
         }
         self.renew_lease(sent_at);
         let mut status = self.member.status.lock();
-        (status.position, status.problem) = (self.tail.next - 1, None);
+        status.position = self.tail.next - 1;
+        status.problem = None;
         if kind == Kind::Commit {
-            (status.checkpoint.sequence, status.checkpoint.owner) = (status.position, self.id);
+            status.checkpoint.sequence = status.position;
+            status.checkpoint.owner = self.id;
         }
         Ok(())
     }

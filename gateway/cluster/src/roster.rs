@@ -227,13 +227,15 @@ impl Roster {
         let is_due = self.is_urgent
             || (self.committed_at).is_none_or(|at| at + self.interval() <= now)
             || self.peers.values().any(is_suspect);
-        (self.is_urgent, self.own.sequence) = (false, sequence);
+        self.is_urgent = false;
+        self.own.sequence = sequence;
         is_due.then(|| self.own.clone())
     }
 
     /// Records that the log is unavailable. Only a commit shows that the problem is over.
     pub(crate) fn failed(&mut self, problem: String) {
-        (self.problem, self.is_urgent) = (Some(problem), true);
+        self.problem = Some(problem);
+        self.is_urgent = true;
     }
 
     /// Records that announcements of the peers may have been lost.
@@ -243,7 +245,8 @@ impl Roster {
 
     /// Records that an announcement that was sent at `sent_at` is committed.
     pub(crate) fn committed(&mut self, sent_at: Instant, now: Instant) {
-        (self.has_announced, self.problem) = (true, None);
+        self.has_announced = true;
+        self.problem = None;
         // A slow log delays the announcements of the other gateways too.
         let allowed = self.interval() + self.tolerance() / 2;
         let was_delayed = (self.committed_at.replace(sent_at)).is_none_or(|at| at + allowed < now);
@@ -258,7 +261,8 @@ impl Roster {
                     peer.health = Health::Overdue;
                 }
                 Health::Overdue if peer.is_closed || peer.seen_at + silence <= sent_at => {
-                    (peer.health, peer.is_senior) = (Health::Silent, false);
+                    peer.health = Health::Silent;
+                    peer.is_senior = false;
                     if !peer.is_historic {
                         let gateway = &peer.announcement.profile.name;
                         warn!(code = "CLU013", gateway, "gateway is silent");

@@ -133,7 +133,8 @@ impl Member {
 impl Standby {
     pub(crate) fn new() -> Self {
         let mut standby = Self::default();
-        (standby.tail.next, standby.tail.base) = (1, 1);
+        standby.tail.next = 1;
+        standby.tail.base = 1;
         standby
     }
 
@@ -220,7 +221,8 @@ impl Standby {
         let mut status = member.status.lock();
         let position = self.tail.next - 1;
         let applied = position.saturating_sub(status.position);
-        (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
+        status.position = position;
+        status.lag = status.lag.saturating_sub(applied);
         status.checkpoint = self.checkpoint;
         status.is_complete = Some(self.is_complete());
         status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
@@ -243,7 +245,8 @@ impl Standby {
         if record.kind != Kind::Claim && self.owner.is_some_and(|owner| owner != record.owner) {
             return Err(ClusterError::Replaced);
         }
-        (self.owner, self.tail.base) = (Some(record.owner), record.base);
+        self.owner = Some(record.owner);
+        self.tail.base = record.base;
         self.last_seen = (record.kind != Kind::Release).then(Instant::now);
         match record.kind {
             Kind::Claim | Kind::Heartbeat | Kind::Release => {
@@ -265,7 +268,8 @@ impl Standby {
             Kind::Commit => {
                 self.parts.extend_from_slice(&record.payload);
                 decode_writes(self.parts.split().freeze(), batch).ok_or_else(unreadable)?;
-                (self.checkpoint.sequence, self.checkpoint.owner) = (sequence, record.owner);
+                self.checkpoint.sequence = sequence;
+                self.checkpoint.owner = record.owner;
             }
         }
         Ok(())

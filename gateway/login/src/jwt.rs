@@ -177,7 +177,8 @@ impl Issuer {
 
     fn verify(&self, token: &[u8], header: &Header) -> Result<(Identity, Issuance), LoginError> {
         let mut validation = Validation::new(header.alg);
-        (validation.leeway, validation.validate_nbf) = (CLOCK_SKEW, true);
+        validation.leeway = CLOCK_SKEW;
+        validation.validate_nbf = true;
         if !self.config.audience.is_empty() {
             validation.set_audience(&self.config.audience);
             validation.set_required_spec_claims(&["exp", "aud"]);

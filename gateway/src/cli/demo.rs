@@ -336,7 +336,8 @@ async fn wait_until_stalled(limit: Duration, received: &Cell<u64>, is_paused: im
         // suspended.
         idle_time += POLL_INTERVAL;
         if received.get() != seen || is_paused() {
-            (seen, idle_time) = (received.get(), Duration::ZERO);
+            seen = received.get();
+            idle_time = Duration::ZERO;
         }
     }
 }

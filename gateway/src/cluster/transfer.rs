@@ -30,7 +30,8 @@ async fn bans(store: &dyn Store) -> Result<Bytes, RunError> {
 impl Cluster {
     async fn open_store(&self, path: PathBuf) -> Result<Arc<dyn Store>, RunError> {
         let mut settings = self.config.store.clone();
-        (settings.path, settings.sync) = (path, SyncMode::default());
+        settings.path = path;
+        settings.sync = SyncMode::default();
         open(&settings).await
     }
 

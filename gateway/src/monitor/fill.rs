@@ -65,7 +65,8 @@ impl FillLevel {
     /// Applies a second limit, if it is nearer.
     fn with_limit(mut self, limit: &str, used: u64, max: u64) -> Self {
         if ratio(used, max) > self.fill_ratio {
-            (self.fill_ratio, self.limit) = (ratio(used, max), limit.to_owned());
+            self.fill_ratio = ratio(used, max);
+            self.limit = limit.to_owned();
         }
         self
     }
@@ -159,7 +160,8 @@ impl FillTrend {
         let fill = level.fill_ratio;
         // Measure from where the growth began, so that a quiet time before it does not hide it.
         if fill <= self.starts[0].1 || level.max_bytes != self.max_bytes {
-            (self.starts, self.max_bytes) = ([(now, fill); 2], level.max_bytes);
+            self.starts = [(now, fill); 2];
+            self.max_bytes = level.max_bytes;
         } else if now >= self.starts[1].0 + GROWTH_PERIOD {
             self.starts = [self.starts[1], (now, fill)];
         }

@@ -208,7 +208,8 @@ impl PointRing {
                 });
             }
         }
-        (self.before, self.at) = (counters, now);
+        self.before = counters;
+        self.at = now;
         Some(rate)
     }
 

@@ -183,7 +183,8 @@ impl Monitor {
                     );
                 }
 
-                (sample.state, sample.since) = (route_state, now);
+                sample.state = route_state;
+                sample.since = now;
                 let name = route.name().as_str();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
@@ -249,7 +250,8 @@ impl Monitor {
             if let Some(error) = reason.map(|reason| &**reason).or(brief_outage) {
                 sample.last_error = Some(LastError::now(error));
             }
-            (sample.connects, sample.was_running) = (broker.connects, broker.is_running());
+            sample.connects = broker.connects;
+            sample.was_running = broker.is_running();
         }
     }
 }

@@ -277,7 +277,8 @@ impl Gateway {
         logging::set_configured_filter(&config.telemetry.level);
         logging::set_rate_limit(config.telemetry.lines_per_second);
         self.tracer.configure(config.telemetry.otlp.as_ref());
-        (self.config, self.files) = (config, next.files);
+        self.config = config;
+        self.files = next.files;
         next.changes
     }
 

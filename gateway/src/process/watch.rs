@@ -36,7 +36,8 @@ impl LoggedCount {
         if increase == 0 || self.at.is_some_and(|at| now < at + LOG_INTERVAL) {
             return None;
         }
-        (self.count, self.at) = (count, Some(now));
+        self.count = count;
+        self.at = Some(now);
         Some(increase)
     }
 }

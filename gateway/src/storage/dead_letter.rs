@@ -267,7 +267,8 @@ impl DeadLetterQueue {
 
     /// Moves the dead letters of `other` to this queue, until it is full or the store fails.
     pub(crate) async fn adopt(&self, other: &Self, mut bounds: DeadLetterBounds) {
-        (bounds.on_full, bounds.evicts_overflow) = (DeadLetterOverflow::Refuse, false);
+        bounds.on_full = DeadLetterOverflow::Refuse;
+        bounds.evicts_overflow = false;
         for number in other.numbers() {
             let Ok(Some(mut row)) = other.read(number).await else {
                 continue;

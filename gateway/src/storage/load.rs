@@ -272,7 +272,8 @@ impl Persistence {
         let mut routes = self.routes.lock();
         let recovered = routes.recovered.entry(route_hash(name.as_str()));
         let recovered = recovered.or_default();
-        (recovered.route, recovered.spool) = (name.to_string(), spool);
+        recovered.route = name.to_string();
+        recovered.spool = spool;
     }
 
     /// Returns the name and the number of spooled messages and dead letters of each route that is

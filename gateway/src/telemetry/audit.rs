@@ -181,7 +181,8 @@ impl AuditLog {
         let rejections = windows.entry(listener.cloned()).or_default();
         let now = Instant::now();
         if rejections.since.is_none_or(|since| now >= since + MINUTE) {
-            (rejections.since, rejections.written) = (Some(now), 0);
+            rejections.since = Some(now);
+            rejections.written = 0;
         }
         if rejections.written == MAX_REJECTIONS {
             rejections.omitted += 1;

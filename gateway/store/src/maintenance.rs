@@ -114,7 +114,8 @@ impl Writer {
         self.check()?;
         let shared = Arc::clone(&self.reader.0);
         shared.fs.restore()?;
-        (self.had_deleted_files, self.has_reserve) = (true, false);
+        self.had_deleted_files = true;
+        self.has_reserve = false;
         let deleted = self.deleted_files(true).map_err(std::io::Error::other)?;
         for name in deleted.iter().filter_map(|file| SegmentName::parse(file)) {
             self.reader.verify_segment(name.first)?;

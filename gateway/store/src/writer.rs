@@ -200,7 +200,8 @@ impl Writer {
             return Ok(());
         };
         active.file.truncate(active.len)?;
-        (active.padded_len, active.has_failed_write) = (active.len, false);
+        active.padded_len = active.len;
+        active.has_failed_write = false;
         let synced = active.file.sync();
         self.synced(synced)
     }
@@ -214,10 +215,12 @@ impl Writer {
         let mut sequence = self.reader.0.state.read().next_sequence;
         records[0].follows_sync = self.log_is_synced;
         for record in &mut *records {
-            (record.offset, record.sequence) = (end, sequence);
+            record.offset = end;
+            record.sequence = sequence;
             record.key = record.key.shortened(active.name.prefix);
             record.encode(active.name, &mut self.buffer)?;
-            (end, sequence) = (record.end(), sequence + 1);
+            end = record.end();
+            sequence = sequence + 1;
         }
         if let Err(error) = active.file.write(active.len, &self.buffer) {
             active.has_failed_write = true;

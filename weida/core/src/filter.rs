@@ -172,7 +172,8 @@ pub fn matches(topic: &str, filter: &str) -> bool {
         if pattern != ONE_SEGMENT && pattern != segment {
             return false;
         }
-        (topic, filter) = (next_topic, next_filter);
+        topic = next_topic;
+        filter = next_filter;
     }
 }
 

@@ -140,7 +140,8 @@ impl<T> ScopeTable<T> {
     fn link(&mut self, id: ScopeId) {
         let older = std::mem::replace(&mut self.newest, id);
         let slot = &mut self.slots[id as usize];
-        (slot.older, slot.newer) = (older, NONE);
+        slot.older = older;
+        slot.newer = NONE;
         match older {
             NONE => self.oldest = id,
             older => self.slots[older as usize].newer = id,

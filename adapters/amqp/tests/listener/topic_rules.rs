@@ -15,7 +15,8 @@ async fn sender_is_limited_by_topic_before_and_after_mapping() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config(&[("in", Pattern::Push)]);
     let route = &mut config.ingress[0].route;
-    (route.source_syntax, route.filters) = (&AMQP, vec!["up.#".into()]);
+    route.source_syntax = &AMQP;
+    route.filters = vec!["up.#".into()];
     route.topic = Template::parse("{rest}", &AMQP).unwrap();
     config.acl = vec![rule(
         "principals = ['anonymous']

@@ -148,7 +148,8 @@ async fn route_that_names_a_queue_asks_for_one_and_refuses_a_topic() {
         route_table.add_egress("out", 16);
         let mut source = source(Pattern::Push);
         let mut sink = sink(Pattern::Pull);
-        (source.from.queue, sink.to.queue) = (Some("orders".into()), Some("orders".into()));
+        source.from.queue = Some("orders".into());
+        sink.to.queue = Some("orders".into());
         let (sources, sinks) = match route {
             "in" => (vec![source], vec![]),
             _ => (vec![], vec![sink]),

@@ -59,7 +59,8 @@ async fn serve(
             let message = peer.next_message().await;
             if let Some((code, text)) = reject(&message) {
                 peer.close_with(CHANNEL_CLOSE, code, &text).await;
-                (nth, closed) = (0, closed + 1);
+                nth = 0;
+                closed = closed + 1;
                 peer.wait_for_method(&[SELECT]).await;
                 continue;
             }

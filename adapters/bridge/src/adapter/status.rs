@@ -304,8 +304,10 @@ impl ConnectionStatus {
         self.broker.shared.connects.inc();
         self.broker.update(|connections| {
             let entry = &mut connections.entries[self.key];
-            (entry.state, entry.reason) = (BrokerState::Running, None);
-            (entry.since, entry.version) = (Instant::now(), version);
+            entry.state = BrokerState::Running;
+            entry.reason = None;
+            entry.since = Instant::now();
+            entry.version = version;
         });
     }
 
@@ -328,7 +330,8 @@ impl ConnectionStatus {
                 entry.since = Instant::now();
             }
             entry.version.take_if(|_| !state.is_connected());
-            (entry.state, entry.reason) = (state, reason);
+            entry.state = state;
+            entry.reason = reason;
         });
     }
 

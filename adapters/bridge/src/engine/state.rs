@@ -323,7 +323,8 @@ impl RouteCore {
     pub(crate) fn new(name: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
         let mut counters = Counters::default();
         let found = spool.clone().unwrap_or_default();
-        (counters.received, counters.received_bytes) = (found.messages, found.bytes);
+        counters.received = found.messages;
+        counters.received_bytes = found.bytes;
         Self {
             name,
             settings: RouteSettings::default(),

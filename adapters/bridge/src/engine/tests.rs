@@ -682,7 +682,8 @@ async fn route_returns_its_messages_and_restarts_after_a_panic() {
 
 fn request_route(idempotent: bool) -> Route {
     Route::new(|settings| {
-        (settings.max_in_flight, settings.at_most_once) = (1, !idempotent);
+        settings.max_in_flight = 1;
+        settings.at_most_once = !idempotent;
         settings.requests = Some(RequestSettings {
             timeout: SECOND * 10,
             idempotent,

@@ -82,7 +82,8 @@ impl MqttClient {
                 let id = connection.client_id.as_str();
                 let (row, held) = HeldValuesRow::load(Arc::clone(store), broker, id).await;
                 let session = &mut connection.session;
-                (session.held_row, session.endpoints.sinks.held) = (Some(row), held);
+                session.held_row = Some(row);
+                session.endpoints.sinks.held = held;
             }
         }
         let task = ClientTask {

@@ -196,7 +196,8 @@ impl Negotiation {
 
     /// Records an accepted connection.
     pub(super) fn connected(&mut self, dialect: Dialect, now: Instant) {
-        (self.proven, self.closes) = (Some((dialect, now + FALLBACK_TTL)), 0);
+        self.proven = Some((dialect, now + FALLBACK_TTL));
+        self.closes = 0;
     }
 
     /// Records the end of a connection. `unproductive_for` is its duration, if it moved no message.

@@ -159,7 +159,8 @@ impl SessionFilters {
         let mut removed = Vec::new();
         for entry in &mut self.filters {
             if !entry.removed && !configured.contains(&&entry.filter) {
-                (entry.removed, entry.outlived) = (true, Vec::new());
+                entry.removed = true;
+                entry.outlived = Vec::new();
                 removed.push(subscription_id(&entry.filter).get());
                 self.commit_token = entry.write(rows);
             }

@@ -95,7 +95,8 @@ impl Inbox {
     /// routes.
     pub(super) fn routed(&mut self, tag: AckTag, pending: u32, disposition: Disposition) {
         if let Some(message) = self.find(tag) {
-            (message.pending, message.disposition) = (pending, disposition);
+            message.pending = pending;
+            message.disposition = disposition;
         }
     }
 

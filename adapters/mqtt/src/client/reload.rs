@@ -268,7 +268,9 @@ impl MqttClient {
         let cx = cx.clone();
         Ok(move || {
             let mut sessions = sessions.lock();
-            (sessions.assignment, sessions.config, sessions.cx) = (assignment, config, cx);
+            sessions.assignment = assignment;
+            sessions.config = config;
+            sessions.cx = cx;
             sessions.record_backlogs();
             sessions.send(updates);
             for setup in added {

@@ -144,7 +144,8 @@ impl RetainedTracker {
         let value = Some(self.hasher.hash_one(&publish.payload));
         let set = self.set_number;
         if let Some((entry, _)) = self.entry(publish) {
-            (entry.value, entry.present_in) = (value, set);
+            entry.value = value;
+            entry.present_in = set;
             entry.via = Some(Box::new(via.clone()));
         }
     }

@@ -281,7 +281,8 @@ impl Decoder {
         })?;
         self.reply_version = Some(connect.version);
         let connect = connect.decode_rest(reader)?;
-        (self.phase, self.legacy) = (Phase::Open(connect.version), connect.legacy);
+        self.phase = Phase::Open(connect.version);
+        self.legacy = connect.legacy;
         Ok(Packet::Connect(Box::new(connect)))
     }
 }

@@ -220,7 +220,8 @@ impl<T> Outbox<T> {
             }
         }
         self.unheld.clear();
-        (self.next, self.on_wire) = (0, 0);
+        self.next = 0;
+        self.on_wire = 0;
         self.pop_finished();
         removed
     }

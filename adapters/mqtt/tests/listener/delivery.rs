@@ -450,7 +450,8 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
         };
         let limit = |config: &mut Config| {
             let queue = &mut config.listeners[0].options.mqtt;
-            (queue.queue_messages, queue.queue_full) = (Count::new(messages), full);
+            queue.queue_messages = Count::new(messages);
+            queue.queue_full = full;
         };
         let mut route = RouteFixture::with(small, limit).await;
         let mut stalled = route.clean_subscriber("mute", "$share/g/jobs").await;

@@ -222,7 +222,8 @@ async fn qos0_retained_update_may_be_lost_in_a_crash() {
     client.publish_with(publish.clone()).await;
     client.puback().await;
     server.fail_disk();
-    (publish.qos, publish.packet_id) = (QoS::AtMostOnce, None);
+    publish.qos = QoS::AtMostOnce;
+    publish.packet_id = None;
     publish.payload = b"2"[..].into();
     client.publish_with(publish).await;
     client.ping().await;

@@ -65,7 +65,8 @@ async fn acknowledgements_wait_for_the_store() {
 
     let mut qos1 = message("x", b"1", QOS1);
     let mut qos2 = message("x", b"2", QoS::ExactlyOnce);
-    (qos1.packet_id, qos2.packet_id) = (Some(id(6)), Some(id(7)));
+    qos1.packet_id = Some(id(6));
+    qos2.packet_id = Some(id(7));
     let ack = |id| Ack::new(id, ReasonCode::Success);
     let cases = [
         (subscribe("new"), "Suback"),

@@ -182,7 +182,8 @@ impl PullTracker {
     }
 
     const fn record_activity(&mut self, now: Instant) {
-        (self.last_activity, self.grace) = (now, None);
+        self.last_activity = now;
+        self.grace = None;
     }
 
     /// Returns when to call [`is_silent`](Self::is_silent), or `None` if no request is open.

@@ -112,7 +112,8 @@ impl PublishWindow {
         if now < self.next_info_at {
             return false;
         }
-        (self.info_requested, self.next_info_at) = (true, now + self.timeout);
+        self.info_requested = true;
+        self.next_info_at = now + self.timeout;
         true
     }
 
@@ -132,7 +133,8 @@ impl PublishWindow {
 
     /// Records that the stream was unavailable for a message.
     pub(crate) const fn on_unavailable(&mut self) {
-        (self.capacity, self.info_requested) = (Capacity::NONE, false);
+        self.capacity = Capacity::NONE;
+        self.info_requested = false;
     }
 
     pub(crate) fn on_pong(&mut self, pong: u64, now: Instant) {
@@ -146,7 +148,8 @@ impl PublishWindow {
 
     /// Records that the oldest publish was acknowledged.
     pub(crate) const fn on_progress(&mut self) {
-        (self.progress, self.oldest) = (Progress::Flowing, None);
+        self.progress = Progress::Flowing;
+        self.oldest = None;
     }
 
     /// Checks for a stall. Call it periodically while publishes are unacknowledged.

@@ -108,7 +108,8 @@ impl ReadBatching {
                 Phase::Measuring
             }
         };
-        (self.since, self.traffic) = (now, Traffic::default());
+        self.since = now;
+        self.traffic = Traffic::default();
         matches!(self.phase, Phase::Batching(..))
     }
 }
@@ -141,7 +142,8 @@ mod tests {
             };
             record(&mut batching, count as usize);
             delays += u32::from(time == TICK);
-            (now, messages) = (now + time, messages + count);
+            now = now + time;
+            messages = messages + count;
         }
         (f64::from(messages) / f64::from(rate * SECONDS), delays)
     }
@@ -178,7 +180,8 @@ mod tests {
             for _ in 0..100 {
                 let is_delayed = batching.should_wait(now);
                 (0..if is_delayed { 20 } else { 50 }).for_each(|_| batching.on_read(80));
-                (now, delays) = (now + TICK, delays + u32::from(is_delayed));
+                now = now + TICK;
+                delays = delays + u32::from(is_delayed);
             }
             now += TICK * 200;
         }

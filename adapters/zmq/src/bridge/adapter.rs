@@ -163,7 +163,8 @@ impl SocketRole for BrokerConfig {
         let options = &spec.instance().options;
         let min = common.reconnect.min.get();
         let max = common.reconnect.max.get();
-        (socket.reconnect_ivl, socket.reconnect_ivl_max) = (Some(min), max.max(min));
+        socket.reconnect_ivl = Some(min);
+        socket.reconnect_ivl_max = max.max(min);
         let timeout = common.connect_timeout.map(|time| time.get());
         socket.connect_timeout = timeout.unwrap_or(Duration::from_secs(10));
         socket.routing_id = options.zmq.routing_id.clone().map(Into::into);

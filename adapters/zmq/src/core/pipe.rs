@@ -237,7 +237,8 @@ impl Pipe {
     pub(crate) fn queue_out(&mut self, frames: Frames, limits: QueueLimits) {
         if limits.conflate {
             self.out.clear();
-            (self.out_cost, self.out_payload_bytes) = (0, 0);
+            self.out_cost = 0;
+            self.out_payload_bytes = 0;
         }
         let size = frames.bytes();
         self.out_payload_bytes += size;
@@ -398,7 +399,8 @@ impl Pipe {
     /// Ends a prefetch, and returns the `unread` messages to the front of the queue.
     pub(crate) fn finish_prefetch(&mut self, unread: &mut VecDeque<Inbound>, limits: QueueLimits) {
         self.in_bytes = self.in_bytes.saturating_sub(self.prefetched_bytes);
-        (self.prefetched, self.prefetched_bytes) = (0, 0);
+        self.prefetched = 0;
+        self.prefetched_bytes = 0;
         while let Some(item) = unread.pop_back() {
             self.in_bytes += item.cost();
             self.inbox.push_front(item);
@@ -453,7 +455,8 @@ impl Pipe {
     pub(crate) fn discard_out(&mut self) -> u64 {
         let count = (self.out.len() + std::mem::take(&mut self.overflow).len()) as u64;
         self.out.clear();
-        (self.out_cost, self.out_payload_bytes) = (0, 0);
+        self.out_cost = 0;
+        self.out_payload_bytes = 0;
         self.out_full = false;
         count
     }

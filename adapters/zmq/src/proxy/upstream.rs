@@ -176,7 +176,8 @@ impl<'a> Upstream<'a> {
         let is_control = std::mem::take(&mut self.needs_control);
         let has_reconnected = self.xsub.reconnect_refused() || is_control;
         let group = self.suspects.pop_front_if(|_| !is_control);
-        (self.is_cut_off, self.is_trial) = (false, group.is_some());
+        self.is_cut_off = false;
+        self.is_trial = group.is_some();
         self.next_step = (has_reconnected || group.is_some()).then(|| Instant::now() + PROBATION);
         for (prefix, count) in group.into_iter().flatten() {
             (0..count).for_each(|_| self.subscribe(prefix.clone()));

@@ -107,7 +107,8 @@ impl FromLine for ClientOp {
 
     fn set_body(&mut self, headers: Option<Bytes>, payload: Bytes) {
         if let Self::Publish(publish) = self {
-            (publish.headers, publish.payload) = (headers, payload);
+            publish.headers = headers;
+            publish.payload = payload;
         }
     }
 }

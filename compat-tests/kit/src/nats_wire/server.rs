@@ -94,7 +94,8 @@ impl FromLine for ServerOp {
 
     fn set_body(&mut self, headers: Option<Bytes>, payload: Bytes) {
         if let Self::Message(message) = self {
-            (message.headers, message.payload) = (headers, payload);
+            message.headers = headers;
+            message.payload = payload;
         }
     }
 }

@@ -36,7 +36,8 @@ struct Cursor {
 
 impl Cursor {
     const fn move_to(&mut self, next: u64) {
-        (self.next, self.rejections) = (next, 0);
+        self.next = next;
+        self.rejections = 0;
     }
 }
 

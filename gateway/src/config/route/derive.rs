@@ -100,7 +100,8 @@ impl<'a> RouteLoader<'a> {
         let source = from
             .as_mut()
             .map(|end| end.source_caps(instances, scope, out));
-        (scope.is_request, scope.source) = (end_uses_requests(sink_exchange), source.as_ref());
+        scope.is_request = end_uses_requests(sink_exchange);
+        scope.source = source.as_ref();
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
         let (from, source) = from.zip(source)?;

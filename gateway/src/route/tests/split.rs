@@ -142,7 +142,8 @@ async fn parts_that_a_source_leaves_behind_are_delivered_or_counted() {
     let mut source = route.source.fork();
     for count in [100, 1, 1] {
         let mut envelope = message(&numbers(count));
-        (envelope.redeliverable, envelope.at_most_once) = (false, true);
+        envelope.redeliverable = false;
+        envelope.at_most_once = true;
         source.push(None, envelope);
     }
     assert_eq!(source.shed(2), 1);

@@ -168,7 +168,8 @@ impl<C: Codec> QueueState<C> {
             }
         }
         let new = self.consumers.get_mut(&key)?;
-        (new.identity, new.predecessors) = (identity, predecessors);
+        new.identity = identity;
+        new.predecessors = predecessors;
         takeover
     }
 
@@ -293,7 +294,8 @@ impl<C: Codec> QueueState<C> {
         let max_attempts = self.limits.max_attempts;
         match verdict {
             Verdict::Done | Verdict::Skipped | Verdict::Damaged => {
-                (group.active_at, group.has_progressed) = (now, true);
+                group.active_at = now;
+                group.has_progressed = true;
                 if let Some((noticed, count)) = group.missed_notice
                     && (noticed, verdict) == (seq, Verdict::Done)
                 {

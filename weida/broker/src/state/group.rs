@@ -145,7 +145,9 @@ impl Group {
     /// Counts a new message.
     pub(super) fn push(&mut self, seq: u64, size: u32, now: Instant) {
         if self.messages == 0 {
-            (self.cursor, self.active_at, self.has_progressed) = (seq, now, true);
+            self.cursor = seq;
+            self.active_at = now;
+            self.has_progressed = true;
         }
         self.add(size);
     }

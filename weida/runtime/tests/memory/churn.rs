@@ -43,7 +43,8 @@ impl LiveAllocations {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let now = Self::now();
             if now.objects < least.objects {
-                (least, unchanged) = (now, 0);
+                least = now;
+                unchanged = 0;
             } else {
                 unchanged += 1;
             }

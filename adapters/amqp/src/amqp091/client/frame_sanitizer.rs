@@ -376,7 +376,8 @@ fn overwrite_table(mut entries: &mut [u8]) {
         let size = u8::try_from(entries.len() - 2).unwrap_or(u8::MAX / 2);
         let (entry, rest) = entries.split_at_mut(usize::from(size) + 2);
         entry.fill(INVALID_UTF8_MARKER as u8);
-        (entry[0], entry[usize::from(size) + 1]) = (size, b'V');
+        entry[0] = size;
+        entry[usize::from(size) + 1] = b'V';
         entries = rest;
     }
 }

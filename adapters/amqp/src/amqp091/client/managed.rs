@@ -157,7 +157,8 @@ impl weida_net::Connector for &ManagedConnection {
         };
         self.metrics.set_blocked(false, Instant::now());
         self.state.send_modify(|snapshot| {
-            (snapshot.connection, snapshot.closed_generation) = (None, snapshot.generation);
+            snapshot.connection = None;
+            snapshot.closed_generation = snapshot.generation;
             snapshot.state = disconnect.route_state(link.url);
         });
         // A broker that has blocked the connection does not read the close.

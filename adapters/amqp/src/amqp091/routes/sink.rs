@@ -134,7 +134,8 @@ impl ExchangePublisher {
             }
         };
         let flow = Box::pin(managed.run_during(publish)).await;
-        (self.connection, self.suspects_poison_message) = (shared, false);
+        self.connection = shared;
+        self.suspects_poison_message = false;
         flow
     }
 

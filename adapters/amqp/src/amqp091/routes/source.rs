@@ -205,7 +205,8 @@ impl QueueConsumer {
             .topology
             .prepare_queue(&channel, &config.queue)
             .await?;
-        (self.found_in_generation, self.missing_since) = (generation, None);
+        self.found_in_generation = generation;
+        self.missing_since = None;
         channel.set_prefetch(config.prefetch).await?;
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))

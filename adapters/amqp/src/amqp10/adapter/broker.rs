@@ -121,7 +121,8 @@ impl Adapter for Amqp10Broker {
         if sink.settled {
             let reason = "with `settled = true`, the broker confirms nothing";
             caps.reliable = Support::No(reason);
-            (caps.confirms, caps.max_ack) = (Level::Sent, (Level::Sent, reason));
+            caps.confirms = Level::Sent;
+            caps.max_ack = (Level::Sent, reason);
         }
         caps
     }

@@ -136,7 +136,8 @@ impl LinkRequest {
         link.attach.snd_settle_mode = SenderSettleMode::Settled;
         link.ask_for(Some(VOLATILE));
         let source = link.source();
-        (source.dynamic, source.expiry) = (true, ExpiryPolicy::LinkDetach);
+        source.dynamic = true;
+        source.expiry = ExpiryPolicy::LinkDetach;
         link
     }
 
@@ -150,7 +151,8 @@ impl LinkRequest {
     /// Asks the broker to collect messages while the link is detached, if the node is a topic.
     pub(crate) fn set_durable(&mut self) {
         let source = self.source();
-        (source.durable, source.expiry) = (DURABLE, ExpiryPolicy::Never);
+        source.durable = DURABLE;
+        source.expiry = ExpiryPolicy::Never;
     }
 
     /// Adds a filter, in place of any of the same name.

@@ -182,7 +182,8 @@ impl FieldList {
             None => self.body.put_u8(0x40),
             Some(value) => {
                 write(&mut Writer::new(&mut self.body), value);
-                (self.trimmed_count, self.trimmed_bytes) = (self.count, self.body.len());
+                self.trimmed_count = self.count;
+                self.trimmed_bytes = self.body.len();
             }
         }
     }

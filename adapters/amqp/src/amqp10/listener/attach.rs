@@ -270,7 +270,8 @@ fn authorize_sender(
             durable, expiry, ..
         } = &mut target
     {
-        (*durable, *expiry) = (1, ExpiryPolicy::Never);
+        *durable = 1;
+        *expiry = ExpiryPolicy::Never;
     }
     let params = LinkParams {
         credit: incoming.config.from.credit.as_u32(),

@@ -53,7 +53,8 @@ pub(crate) fn to_outcome(message: Message, max_bytes: usize) -> Outcome {
 
 fn to_reply(mut message: Message) -> Result<Reply, HeadersError> {
     // These refer to the gateway's request.
-    (message.properties.to, message.properties.correlation_id) = (None, Value::Null);
+    message.properties.to = None;
+    message.properties.correlation_id = Value::Null;
     let mapper = PropertyMapper {
         text_body: true,
         client_headers: &[],

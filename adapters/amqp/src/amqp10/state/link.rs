@@ -165,7 +165,8 @@ impl ReceiverLink {
         }
         if size > self.discard_threshold {
             partial.discarded_bytes = Some(size);
-            (partial.bytes, part) = (BytesMut::new(), Bytes::new());
+            partial.bytes = BytesMut::new();
+            part = Bytes::new();
         }
         if transfer.more {
             partial.bytes.extend_from_slice(&part);
@@ -228,7 +229,8 @@ impl ReceiverLink {
     /// Changes the maximum number of unsettled messages. Returns whether a `flow` frame should be
     /// sent.
     pub(super) fn set_window(&mut self, window: u32) -> bool {
-        (self.window, self.peak_window) = (window, self.peak_window.max(window));
+        self.window = window;
+        self.peak_window = self.peak_window.max(window);
         let free = window.saturating_sub(self.unsettled);
         let has_excess = self.credit > free;
         self.credit = self.credit.min(free);

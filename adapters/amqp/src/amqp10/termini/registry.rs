@@ -512,7 +512,8 @@ impl RegistryState {
             if let Some(at) = terminus.expires_at.take() {
                 self.expiries.remove(&(at, request.key));
             }
-            (terminus.row.life_secs, terminus.row.left_at) = (request.lifetime_secs, None);
+            terminus.row.life_secs = request.lifetime_secs;
+            terminus.row.left_at = None;
             terminus.is_attached = true;
             return Ok((terminus.row.clone(), false));
         }

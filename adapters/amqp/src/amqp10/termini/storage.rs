@@ -153,7 +153,8 @@ impl TerminusStore {
         if let Some(id) = TerminusId::from_row(key) {
             let mut state = self.state.lock();
             let (messages, total_bytes) = state.counts.entry(id).or_default();
-            (*messages, *total_bytes) = (*messages + 1, *total_bytes + bytes);
+            *messages = *messages + 1;
+            *total_bytes = *total_bytes + bytes;
         }
     }
 
@@ -172,10 +173,8 @@ impl TerminusStore {
         if let Some(id) = TerminusId::from_row(key) {
             let mut state = self.state.lock();
             if let Some((messages, total_bytes)) = state.counts.get_mut(&id) {
-                (*messages, *total_bytes) = (
-                    messages.saturating_sub(1),
-                    total_bytes.saturating_sub(bytes),
-                );
+                *messages = messages.saturating_sub(1);
+                *total_bytes = total_bytes.saturating_sub(bytes);
                 if *messages == 0 {
                     state.counts.remove(&id);
                 }

@@ -234,7 +234,8 @@ impl LoginThrottle {
             let until = now + rest.min(WINDOW.max(limits.login_ban.get()));
             let failures = self.entry(other.key, until, now);
             if !failures.is_locked && other.count >= limits.login_failures_per_user.as_u32() {
-                (failures.is_locked, failures.until) = (true, until);
+                failures.is_locked = true;
+                failures.until = until;
             }
             // A password that cannot be remembered would count again at each exchange.
             for password in other.passwords {

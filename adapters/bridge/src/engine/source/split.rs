@@ -123,7 +123,8 @@ impl Splitter {
             let index = ack.tag as usize;
             let pending = &mut self.unreported[index];
             if severity(&ack) > severity(&pending.ack) {
-                (pending.ack.action, pending.ack.outcome) = (ack.action, ack.outcome);
+                pending.ack.action = ack.action;
+                pending.ack.outcome = ack.outcome;
             }
             pending.remaining -= 1;
             if pending.remaining == 0 {

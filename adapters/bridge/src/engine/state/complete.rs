@@ -257,7 +257,8 @@ impl RouteCore {
         self.counters.indeterminate += 1;
         let entry = &mut self.entries[index];
         entry.attempts += 1;
-        (entry.may_have_arrived, entry.was_unconfirmed) = (true, true);
+        entry.may_have_arrived = true;
+        entry.was_unconfirmed = true;
         if self.is_final(index, OutcomeClass::Indeterminate) {
             self.finish(index, Outcome::Indeterminate, now);
         } else {
@@ -530,7 +531,8 @@ impl RouteCore {
                 }
                 if entry.sent_at.is_some() || cause == DropCause::Expired {
                     let entry = &mut self.entries[index];
-                    (entry.connection_losses, entry.clock) = (0, self.clock.elapsed);
+                    entry.connection_losses = 0;
+                    entry.clock = self.clock.elapsed;
                     let key = entry.key;
                     self.retry(index, None, now);
                     return self.refresh_key(key, now);
@@ -705,9 +707,12 @@ impl RouteCore {
         self.reports = Reports::default();
         self.last_sent.clear();
         self.dead_letters.clear();
-        (self.in_flight, self.handover) = (0, None);
-        (self.exempt_count, self.exempt_bytes) = (0, 0);
-        (self.isolating, self.halted) = (false, false);
+        self.in_flight = 0;
+        self.handover = None;
+        self.exempt_count = 0;
+        self.exempt_bytes = 0;
+        self.isolating = false;
+        self.halted = false;
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();
         }

@@ -241,7 +241,8 @@ impl RouteCore {
         let is_idle = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
         let is_unused = is_idle && state.serial_until.is_none();
         if is_idle {
-            (state.wait, state.evidence) = (None, None);
+            state.wait = None;
+            state.evidence = None;
         }
 
         let sendable = first.filter(|_| backoff.is_none() || probe_in_memory.is_some());

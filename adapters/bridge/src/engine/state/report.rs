@@ -184,7 +184,8 @@ impl RouteCore {
             .report
             .map_or(Duration::ZERO, |settings| settings.interval);
         // The route's `timeout` starts now.
-        (entry.clock, entry.admitted_at) = (self.clock.elapsed, now);
+        entry.clock = self.clock.elapsed;
+        entry.admitted_at = now;
         self.enqueue(index, now);
     }
 

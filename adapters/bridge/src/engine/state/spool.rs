@@ -124,7 +124,8 @@ impl Spool {
     /// Forgets all pending writes, and moves the cursor back to `first_row` if that is earlier.
     pub(super) fn rewind(&mut self, first_row: u64) {
         self.cursor = self.cursor.min(first_row);
-        (self.spilling, self.spilling_bytes) = (Queue::default(), 0);
+        self.spilling = Queue::default();
+        self.spilling_bytes = 0;
         self.unwritten.clear();
         self.reading = match self.reading {
             Reading::Busy(_) | Reading::Stale => Reading::Stale,

@@ -22,7 +22,8 @@ impl Flow {
     /// Creates a route like one from an MQTT broker to a webhook.
     fn new(window_size: usize, edit: impl FnOnce(&mut RouteSettings)) -> Self {
         let route = Route::new(|settings| {
-            (settings.acks_in_order, settings.fixed_destination) = (true, true);
+            settings.acks_in_order = true;
+            settings.fixed_destination = true;
             edit(settings);
         });
         route.sink.limit_to_one_per_key();
@@ -169,7 +170,8 @@ async fn route_that_stops_at_a_bad_message_never_passes_it() {
 #[tokio::test(start_paused = true)]
 async fn bad_message_is_rejected_to_a_source_that_keeps_dead_letters() {
     let mut flow = Flow::new(10, |settings| {
-        (settings.dead_letter, settings.acks_in_order) = (DeadLetterTarget::Source, false);
+        settings.dead_letter = DeadLetterTarget::Source;
+        settings.acks_in_order = false;
     });
     flow.publish("a", 1..=3);
     flow.run(MINUTE, failing(|number| number == 1)).await;
@@ -244,7 +246,8 @@ async fn suspended_route_looks_for_evidence_against_its_only_message() {
 #[tokio::test(start_paused = true)]
 async fn failing_key_loses_its_own_at_most_once_messages_when_the_route_is_full() {
     let mut flow = Flow::new(1, |settings| {
-        (settings.buffer_messages, settings.max_in_flight) = (8, 1);
+        settings.buffer_messages = 8;
+        settings.max_in_flight = 1;
     });
     for number in 0..100 {
         let envelope = Envelope {

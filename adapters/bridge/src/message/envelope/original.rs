@@ -89,7 +89,8 @@ impl Envelope {
                 let parts = OriginalParts::clone(parts);
                 self.payload = parts.payload.unwrap_or(self.payload);
                 self.headers = parts.headers.unwrap_or(self.headers);
-                (self.content_type, self.ordering_key) = (parts.content_type, parts.ordering_key);
+                self.content_type = parts.content_type;
+                self.ordering_key = parts.ordering_key;
             }
         }
         (self.original, self.name_values) = Default::default();

@@ -413,14 +413,16 @@ impl Persister {
             return JournalToken::COMMITTED;
         };
         let from = copy.key();
-        (copy.queue_id, copy.stored_seq) = (Some(queue_id), seq);
+        copy.queue_id = Some(queue_id);
+        copy.stored_seq = seq;
         self.0.journal.save_copy(queue_id, copy, from, online)
     }
 
     /// Persists only the copy's sequence number, as if PUBREC had been received.
     pub(crate) fn store_seq_only(&self, copy: &mut MessageCopy, seq: u64) -> JournalToken {
         copy.seq = seq;
-        (copy.queue_id, copy.stored_seq) = (self.0.queue_id, seq);
+        copy.queue_id = self.0.queue_id;
+        copy.stored_seq = seq;
         self.save_pubrec(copy)
     }
 

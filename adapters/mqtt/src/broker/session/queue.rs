@@ -455,7 +455,8 @@ impl OutboundQueue {
     /// Moves copies to the driver, QoS 1 and 2 first, and re-arms the wake-up. Returns whether more
     /// copies should be loaded from the store.
     pub(crate) fn pull(&mut self, pull: PullLimits, into: &mut VecDeque<MessageCopy>) -> bool {
-        (self.was_woken, self.was_woken_urgently) = (false, false);
+        self.was_woken = false;
+        self.was_woken_urgently = false;
         self.update_gauges();
         let mut pulled_bytes = 0;
         for _ in 0..pull.window {

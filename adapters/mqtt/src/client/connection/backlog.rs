@@ -150,7 +150,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     fn count_again(&mut self) {
         let until = self.period_end();
         let backlog = &mut self.backlog;
-        (backlog.phase, backlog.was_full) = (Phase::Counting { until }, true);
+        backlog.phase = Phase::Counting { until };
+        backlog.was_full = true;
         backlog.load = self.session.inbox.len();
     }
 

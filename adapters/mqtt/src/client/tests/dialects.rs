@@ -8,7 +8,8 @@ use crate::codec::{Connect, Packet, ReasonCode, Version};
 
 fn bridge(version: VersionChoice) -> Fixture {
     let mut broker = broker();
-    (broker.options.mqtt.version, broker.options.mqtt.bridge) = (version, Some(true));
+    broker.options.mqtt.version = version;
+    broker.options.mqtt.bridge = Some(true);
     Fixture::start(broker, MemoryRouteTable::new(), Vec::new(), Vec::new())
 }
 

@@ -58,7 +58,8 @@ impl AcceptedTopics {
     }
 
     pub(super) fn record_accepted(&mut self, topic: u64, bytes: usize) {
-        (self.is_withdrawn, self.is_failing) = (false, false);
+        self.is_withdrawn = false;
+        self.is_failing = false;
         self.largest = self.largest.max(Some(bytes));
         if self.topics.len() >= MAX_TOPICS {
             self.older = std::mem::take(&mut self.topics);

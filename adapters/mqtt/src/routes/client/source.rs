@@ -522,8 +522,10 @@ impl BrokerSources {
             match sources.position(|new| new.config.route.id == *id) {
                 Some(index) if unchanged.contains(id) => {
                     let new = &mut self.sources[index];
-                    (new.handle, new.requesters) = (old.handle, old.requesters);
-                    (new.next_request, new.is_active) = (old.next_request, true);
+                    new.handle = old.handle;
+                    new.requesters = old.requesters;
+                    new.next_request = old.next_request;
+                    new.is_active = true;
                     self.active.push(index);
                 }
                 _ if old.is_idle() => {}
@@ -783,7 +785,8 @@ impl BrokerSources {
             }
             !source.is_idle()
         });
-        (self.blocked_until, self.is_full) = (None, false);
+        self.blocked_until = None;
+        self.is_full = false;
         self.active.retain(|&index| {
             let source = &mut self.sources[index];
             let mut unfinished = self

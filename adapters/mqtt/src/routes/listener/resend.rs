@@ -128,7 +128,8 @@ impl Resender {
                 is_complete &= acks.iter().all(|ack| ack.action != AckAction::Requeue);
             }
             if !is_complete {
-                (cursor, is_stalled) = (start, true);
+                cursor = start;
+                is_stalled = true;
             }
             match status {
                 WalkStatus::End if is_complete => return,
@@ -197,7 +198,8 @@ fn to_envelope(
         client_headers: &[],
     };
     let filled = mapped.fill(&mut envelope);
-    (envelope.expires_at, envelope.redeliverable) = (message.expires_at(), true);
+    envelope.expires_at = message.expires_at();
+    envelope.redeliverable = true;
     match is_routed(&properties) {
         true => Resent::ToOrigin.mark(&mut envelope),
         false => Resent::Value.mark(&mut envelope),

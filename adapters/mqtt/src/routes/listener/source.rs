@@ -123,7 +123,8 @@ impl PublishHandlerFactory for IngressRoutes {
         let Some(inputs) = &mut handler.inputs else {
             return;
         };
-        (inputs.topic, inputs.first_route) = (None, None);
+        inputs.topic = None;
+        inputs.first_route = None;
         inputs.idle = FxHashMap::default();
         for input in &mut inputs.busy {
             input.reload(&self.routes);
@@ -358,7 +359,9 @@ impl PublishHandler for SessionIngress {
         for (serial, verdict) in inputs.ready.drain(..) {
             settled(serial, verdict);
         }
-        (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
+        inputs.backlog_bytes = 0;
+        inputs.qos0_deadline = None;
+        inputs.qos0_full = false;
         let routes = &*self.routes;
         let finished = inputs.busy.extract_if(.., |input| {
             input.set_spool_when_slow(inputs.uses_several_routes);

@@ -177,7 +177,9 @@ impl Requester {
                     format!("invalid bucket name: {error}"),
                 )
             })?;
-            (headers, payload, expected) = (&no_headers, query.as_bytes(), Expected::Value);
+            headers = &no_headers;
+            payload = query.as_bytes();
+            expected = Expected::Value;
         }
         let publish = PublishRef {
             subject: &subject,

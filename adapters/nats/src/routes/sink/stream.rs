@@ -183,7 +183,8 @@ impl StreamSession {
                     || lookups.must_wait(next, outbox, connection, (&self.inbox, self.next_token)))
             {
                 waiting_keys.insert(key);
-                (next, self.next_token) = (next + 1, self.next_token + 1);
+                next = next + 1;
+                self.next_token = self.next_token + 1;
                 continue;
             }
             let delivery = &outbox.unsent[next];
@@ -250,7 +251,8 @@ impl StreamSession {
             return;
         };
         if !matches!(result, Err(ApiError::Request(_))) {
-            (self.silence, self.is_missing) = (None, false);
+            self.silence = None;
+            self.is_missing = false;
         }
         match result {
             Ok(is_duplicate) => {

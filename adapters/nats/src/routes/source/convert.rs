@@ -93,7 +93,8 @@ impl Converter {
                     format!("subject {subject:?} is not UTF-8"),
                 ));
             }
-            (self.last_topic, self.plain_headers) = (Topic::new(&NATS, subject), None);
+            self.last_topic = Topic::new(&NATS, subject);
+            self.plain_headers = None;
         }
         let mut converted = self.new_message(Bytes::copy_from_slice(message.payload), error, now);
         let has_reply = message.reply.is_some();
@@ -133,7 +134,8 @@ impl Converter {
 
     /// Creates a message without a payload or headers.
     pub(super) fn empty_message(&mut self, topic: &str, now: Instant) -> ConvertedMessage {
-        (self.last_topic, self.plain_headers) = (Topic::new(&NATS, topic), None);
+        self.last_topic = Topic::new(&NATS, topic);
+        self.plain_headers = None;
         self.new_message(Bytes::new(), None, now)
     }
 

@@ -252,7 +252,9 @@ impl BucketSource {
         let number = |name: &str| info["state"][name].as_u64().unwrap_or(0);
         let previous = self.created.replace(info["created"].clone());
         if previous != self.created || self.last_revision > Some(number("last_seq")) {
-            (self.last_revision, self.extent, self.must_restart) = (None, None, true);
+            self.last_revision = None;
+            self.extent = None;
+            self.must_restart = true;
         }
         let first_seq = number("first_seq");
         let count = number("num_subjects");
@@ -368,7 +370,8 @@ impl BucketSource {
         self.last_revision = self.last_revision.max(revision);
         if ack_subject.pending == 0 {
             self.resending.clear();
-            (self.is_listing, self.is_resyncing) = (false, false);
+            self.is_listing = false;
+            self.is_resyncing = false;
         }
     }
 

@@ -83,7 +83,8 @@ impl Server {
             };
             let delivered = pending.get(&seq).map_or(1, |(_, count)| count + 1);
             pending.insert(seq, (now + ACK_WAIT, delivered));
-            (*last, self.credit) = (seq.max(*last), self.credit - 1);
+            *last = seq.max(*last);
+            self.credit = self.credit - 1;
             let subject = format!("$JS.ACK.S.C.{delivered}.{seq}.1.{timestamp}.0");
             link.deliveries
                 .push_back(AckSubject::parse(&subject).unwrap());
@@ -127,7 +128,9 @@ struct Simulation {
 
 impl Simulation {
     fn disconnect(&mut self) {
-        (self.link, self.server.credit, self.source.pull) = (Link::default(), 0, None);
+        self.link = Link::default();
+        self.server.credit = 0;
+        self.source.pull = None;
     }
 
     fn inject_fault(&mut self) {

@@ -65,7 +65,8 @@ impl GatewayStore {
 
     /// Turns a stored message into a dead letter that is replayed as it is.
     fn mark(&self, envelope: &mut Envelope, subscription: Option<u64>) {
-        (envelope.at_most_once, envelope.redeliverable) = (false, true);
+        envelope.at_most_once = false;
+        envelope.redeliverable = true;
         envelope.original = Original::Unavailable;
         // With its number, the replay would count as a resend.
         let headers = &mut envelope.headers;

@@ -286,7 +286,8 @@ impl PushState {
             }
         }
         if !self.delivered.is_empty() {
-            (self.has_reported, self.is_path_checked) = (true, true);
+            self.has_reported = true;
+            self.is_path_checked = true;
             if std::mem::take(&mut self.is_missing_reports) {
                 self.sink.set_state(ConnectionState::Connected);
             }

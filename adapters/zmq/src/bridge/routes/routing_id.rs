@@ -99,7 +99,8 @@ mod tests {
         let id = RoutingId("id".into());
         let [ann, bob] = ["ann", "bob"].map(Principal::user);
         let mut peer = NewPeer::anonymous(None).info;
-        (peer.routing_id, peer.user_id) = ("id".into(), Some(bob.to_string()));
+        peer.routing_id = "id".into();
+        peer.user_id = Some(bob.to_string());
         assert!(owners.claim(&id, &ann, start));
         assert!(!owners.claim(&id, &bob, start + RESERVATION));
         assert!(!owners.allows(&peer));

@@ -51,7 +51,8 @@ pub(super) fn plans() -> Vec<Plan> {
     if is_long() {
         base.devices = 3000;
         base.pace = Duration::from_millis(200);
-        (base.lease, base.period) = (Duration::from_secs(20), Duration::from_secs(30));
+        base.lease = Duration::from_secs(20);
+        base.period = Duration::from_secs(30);
         base.faults.extend(Fault::ALL);
         base.faults.extend(Fault::ALL.choose_multiple(&mut rng, 5));
         base.faults.shuffle(&mut rng);

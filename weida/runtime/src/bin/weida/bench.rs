@@ -126,7 +126,8 @@ async fn show_progress(args: &BenchArgs, progress: &BenchProgress, start: Instan
             ByteRate((bytes - last.1) as f64 / seconds),
         ));
         bar.tick();
-        (last, last_tick) = ((messages, bytes), now);
+        last = (messages, bytes);
+        last_tick = now;
     }
 }
 

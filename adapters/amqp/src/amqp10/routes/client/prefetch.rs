@@ -130,7 +130,8 @@ impl Prefetch {
     /// Records that a lock is about to expire. Returns whether the link should release its
     /// `unsettled` messages. That happens at most once until a message finishes.
     pub(super) fn on_overdue(&mut self, unsettled: usize) -> bool {
-        (self.window, self.is_stalled) = (STALLED_WINDOW.min(self.max), true);
+        self.window = STALLED_WINDOW.min(self.max);
+        self.is_stalled = true;
         unsettled > STALLED_WINDOW as usize
     }
 }

@@ -313,7 +313,8 @@ impl<'a> ReceivingLink<'a> {
             let intake = reader.intake();
             let mut converted = intake.read((&delivery, message), now);
             if is_event {
-                (converted.0.at_most_once, converted.0.redeliverable) = (false, true);
+                converted.0.at_most_once = false;
+                converted.0.redeliverable = true;
             }
             let reply_to = intake.push(&mut self.source, tag, converted);
             self.requests

@@ -103,7 +103,8 @@ fn every_section_round_trips() {
         Some(58_000)
     );
 
-    (sent.header.ttl_millis, sent.properties.absolute_expiry_time) = (None, Some(1 << 42));
+    sent.header.ttl_millis = None;
+    sent.properties.absolute_expiry_time = Some(1 << 42);
     assert_eq!(build(&convert(&sent, true).0), sent);
 }
 
@@ -124,7 +125,8 @@ fn every_body_kind_round_trips() {
     ] {
         for (text_body, content_type) in [(true, None), (false, Some("a/b".into()))] {
             let mut sent = all_sections();
-            (sent.body, sent.properties.content_type) = (body.clone(), content_type);
+            sent.body = body.clone();
+            sent.properties.content_type = content_type;
             let restored = build(&convert(&sent, text_body).0);
             assert_eq!(encode_message(&restored), encode_message(&sent), "{body:?}");
         }

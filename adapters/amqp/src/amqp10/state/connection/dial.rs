@@ -370,11 +370,13 @@ impl Connection {
                 let handle = remote.handle(detach.handle);
                 remote.handles.remove(&detach.handle);
                 remote.pending.remove(&handle);
-                (client.last_error, client.is_own_error) = (detach.error.clone(), false);
+                client.last_error = detach.error.clone();
+                client.is_own_error = false;
                 detach.handle = handle;
             }
             Performative::End(error) => {
-                (client.last_error, client.is_own_error) = (error.clone(), false);
+                client.last_error = error.clone();
+                client.is_own_error = false;
                 pending_handles.extend(std::mem::take(&mut remote.pending).into_keys());
                 client.sessions.remove(&channel);
             }
@@ -441,7 +443,8 @@ impl Connection {
     /// Records the error with which we end a link or session.
     pub(super) fn record_error(&mut self, error: Option<&ErrorBody>) {
         if let (Some(client), Some(error)) = (&mut self.client, error) {
-            (client.last_error, client.is_own_error) = (Some(error.clone()), true);
+            client.last_error = Some(error.clone());
+            client.is_own_error = true;
         }
     }
 }

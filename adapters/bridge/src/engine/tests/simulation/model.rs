@@ -295,7 +295,9 @@ impl Simulation {
         self.log(format_args!(
             "repair, keep one consumer absent: {keep_one_absent}"
         ));
-        (self.store_fails, self.dead_letters_full, self.is_silent) = (false, false, false);
+        self.store_fails = false;
+        self.dead_letters_full = false;
+        self.is_silent = false;
         self.consumers = [Consumer::Present; KEYS];
         self.wake_stalled_consumer();
         // Without a spool, a route that has stalled for long retries only its oldest messages.
@@ -465,7 +467,8 @@ impl Simulation {
         };
         self.core = RouteCore::new("r".into(), Some(spool), self.now);
         self.source = self.core.add_source(self.options);
-        (self.paused, self.recalled_at) = (false, None);
+        self.paused = false;
+        self.recalled_at = None;
         self.activate();
     }
 
@@ -839,7 +842,8 @@ impl Simulation {
         // The route puts a message that the queue has delivered again behind those that it holds.
         let is_copy = message.deliveries > 1 && later.iter().any(is_overtaken);
         message.has_overtaken |= self.is_broker && (is_copy || earlier.iter().any(is_overtaken));
-        (message.is_waiting, message.must_follow) = (false, false);
+        message.is_waiting = false;
+        message.must_follow = false;
         message.arrivals += 1;
         if message.arrivals > message.allowed_duplicates + 1 && !message.has_overtaken {
             return Err(Violation::Duplicate(id));
@@ -873,7 +877,8 @@ impl Simulation {
         let is_key_at_fault = arrived.any(|(_, other)| other.key != key && other.arrivals > 0)
             && self.failing_since[key].is_some_and(|at| at + Duration::from_secs(600) <= self.now);
         let message = &mut self.messages[id];
-        (message.is_dead, message.is_waiting) = (true, false);
+        message.is_dead = true;
+        message.is_waiting = false;
         let is_justified = match cause {
             DropCause::BadPayload => message.kind == Kind::Unconvertible,
             DropCause::RefusedByDestination => {

@@ -203,7 +203,9 @@ impl OutboundQueue {
 
     /// Marks the client as online and returns the in-flight copies to resend, in order.
     pub(crate) fn on_connect(&mut self) -> VecDeque<InFlightCopy> {
-        (self.was_woken, self.was_woken_urgently, self.stalled) = (false, false, false);
+        self.was_woken = false;
+        self.was_woken_urgently = false;
+        self.stalled = false;
         if self.client == ClientState::Offline {
             self.client = ClientState::Online;
             self.metrics.sessions_offline.sub(1);
@@ -230,7 +232,9 @@ impl OutboundQueue {
         if let Some(quota) = self.store_quota.take() {
             quota.sub(self.unacked_bytes);
         }
-        (self.unacked, self.unacked_bytes, self.qos0_bytes) = (0, 0, 0);
+        self.unacked = 0;
+        self.unacked_bytes = 0;
+        self.qos0_bytes = 0;
         self.update_gauges();
         self.reservation.clear();
         let mut closed = ClosedQueue {

@@ -137,7 +137,8 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
             }
         }
         drop(outbound.close());
-        (outbound.client, outbound.is_closing) = (ClientState::Online, false);
+        outbound.client = ClientState::Online;
+        outbound.is_closing = false;
         for initial in ["x", "y", "z"] {
             push(&mut outbound, QoS::AtMostOnce, &long(initial));
         }

@@ -40,7 +40,8 @@ impl SourceFilters {
     ) {
         for entry in &mut self.0 {
             let (generation, outlived) = history(&entry.filter);
-            (entry.generation, entry.outlived) = (generation, outlived.to_vec());
+            entry.generation = generation;
+            entry.outlived = outlived.to_vec();
         }
         // The order in the file must not matter, because a reload can change it.
         self.0

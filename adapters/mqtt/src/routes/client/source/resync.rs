@@ -80,7 +80,8 @@ impl BrokerSources {
                 while let Some(requests) = &mut resync.requests
                     && requests.poll_next(&mut cx).is_ready()
                 {
-                    (resync.is_requested, self.is_resync_requested) = (true, true);
+                    resync.is_requested = true;
+                    self.is_resync_requested = true;
                 }
             }
         }

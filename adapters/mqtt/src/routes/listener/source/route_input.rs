@@ -109,7 +109,8 @@ impl RouteInput {
         if let Some(index) = self.index {
             self.source = Arc::clone(&routes[index]);
         }
-        (self.outdated, self.headers) = (true, HeaderCache::default());
+        self.outdated = true;
+        self.headers = HeaderCache::default();
     }
 
     /// Counts a message that does not enter the route.

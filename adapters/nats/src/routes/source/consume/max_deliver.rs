@@ -125,7 +125,8 @@ impl ExhaustedMessages {
     }
 
     pub(super) const fn resume(&mut self) {
-        (self.is_scan_paused, self.is_fetch_paused) = (false, false);
+        self.is_scan_paused = false;
+        self.is_fetch_paused = false;
     }
 }
 

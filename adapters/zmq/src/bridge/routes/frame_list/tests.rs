@@ -13,7 +13,8 @@ fn frames(parts: &[&'static [u8]]) -> Vec<Bytes> {
 
 fn write(list: &FrameList, message: ParsedMessage) -> Result<Vec<Bytes>, FrameError> {
     let mut envelope = Envelope::new(Topic::default(), message.payload, Instant::now());
-    (envelope.headers, envelope.trace) = (message.headers, message.trace);
+    envelope.headers = message.headers;
+    envelope.trace = message.trace;
     envelope.content_type = message.content_type;
     list.write(&envelope, &message.topic).map(Frames::into_vec)
 }

@@ -238,7 +238,8 @@ impl DealerSink {
         if parsed.payload.len() > limit || frames.len() >= MAX_FRAMES {
             return Err(DropCause::TooLarge);
         }
-        (reply.payload, reply.content_type) = (parsed.payload, parsed.content_type);
+        reply.payload = parsed.payload;
+        reply.content_type = parsed.content_type;
         Ok(reply)
     }
 }

@@ -216,7 +216,8 @@ impl RouteInput {
             payload
         };
         let mut envelope = Envelope::new(self.topic(&topic)?, payload, now);
-        (envelope.content_type, envelope.trace) = (content_type, trace);
+        envelope.content_type = content_type;
+        envelope.trace = trace;
         envelope.headers = match self.config.frames.is_transparent() {
             true => self.shape_headers[shape as usize].clone(),
             false => mark_feed(headers, &self.config),
