@@ -70,9 +70,10 @@ pub async fn start_with(
         "drained"
     );
     ExitReport {
-        exit: match drain.is_complete() {
-            true => ExitStatus::Drained,
-            false => ExitStatus::DrainExpired,
+        exit: if drain.is_complete() {
+            ExitStatus::Drained
+        } else {
+            ExitStatus::DrainExpired
         },
         reason: None,
         drain: Some(drain),

@@ -251,9 +251,10 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
 
 /// Describes a sink at `broker`. `is_durable` is whether a confirmed message is on stable storage.
 pub(crate) fn sink_caps(broker: &str, is_durable: bool) -> SinkCaps {
-    let max_ack = match is_durable {
-        true => (Level::Stored, CONSUMERS_UNKNOWN),
-        false => (Level::Accepted, DURABILITY_UNKNOWN),
+    let max_ack = if is_durable {
+        (Level::Stored, CONSUMERS_UNKNOWN)
+    } else {
+        (Level::Accepted, DURABILITY_UNKNOWN)
     };
     SinkCaps {
         confirms: max_ack.0,

@@ -135,9 +135,10 @@ pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str
             MESSAGE_ID | CONTENT_ENCODING => code & NOT_A_PROPERTY == 0,
             _ => is_protocol_field(name),
         };
-        let field = match is_property {
-            true => Field::Property(name),
-            false => Field::Application(name),
+        let field = if is_property {
+            Field::Property(name)
+        } else {
+            Field::Application(name)
         };
         (field, text, HeaderType::from_code(code & !NOT_A_PROPERTY))
     })

@@ -61,13 +61,15 @@ fn command(target: &ClientTarget<'_>, mode: &str) -> Option<String> {
         return None;
     }
     let address = target.url.split_once("://")?.1;
-    let address = match address.ends_with(&format!(":{}", target.port)) {
-        true => shell_word(address),
-        false => shell_word(&format!("{address}:{}", target.port)),
+    let address = if address.ends_with(&format!(":{}", target.port)) {
+        shell_word(address)
+    } else {
+        shell_word(&format!("{address}:{}", target.port))
     };
-    let tls = match target.tls {
-        true => " -X security.protocol=ssl",
-        false => "",
+    let tls = if target.tls {
+        " -X security.protocol=ssl"
+    } else {
+        ""
     };
     let topic = shell_word(target.topic);
     Some(format!("kcat {mode} -b {address}{tls} -t {topic}"))

@@ -21,9 +21,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         response: b"\x20",
     }),
     // Loop detection needs the user properties of MQTT 5.
-    broker_keys: |reads, writes| match reads && writes {
-        true => "mqtt = { version = \"5\" }\n",
-        false => "",
+    broker_keys: |reads, writes| {
+        if reads && writes {
+            "mqtt = { version = \"5\" }\n"
+        } else {
+            ""
+        }
     },
     source: EndSetup {
         keys: &[(Field::Topic, "topic")],
@@ -33,9 +36,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Topic,
             "Topic filter to read, such as plant/# (# reads everything)",
         )],
-        default: |is_one_broker| match is_one_broker {
-            true => &[(Field::Topic, "plant/#")],
-            false => &[(Field::Topic, "#")],
+        default: |is_one_broker| {
+            if is_one_broker {
+                &[(Field::Topic, "plant/#")]
+            } else {
+                &[(Field::Topic, "#")]
+            }
         },
         client: |target| {
             let options = mosquitto_options(target);
@@ -51,9 +57,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Topic,
             "Topic to publish to, such as site/{topic} ({topic} is each message's own)",
         )],
-        default: |is_one_broker| match is_one_broker {
-            true => &[(Field::Topic, "copy/{topic}")],
-            false => &[],
+        default: |is_one_broker| {
+            if is_one_broker {
+                &[(Field::Topic, "copy/{topic}")]
+            } else {
+                &[]
+            }
         },
         client: |target| Some(format!("mosquitto_sub {} -v", mosquitto_options(target))),
     },

@@ -64,16 +64,18 @@ impl Adapter for NatsAdapter {
     }
 
     fn source_exchange(source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
-        match source.is_core() {
-            true => Exchange::Either,
-            false => Exchange::OneWay,
+        if source.is_core() {
+            Exchange::Either
+        } else {
+            Exchange::OneWay
         }
     }
 
     fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
-        match sink.reply.is_some() || (sink.bucket.is_some() && sink.kv == KvOperation::Get) {
-            true => Exchange::Request,
-            false => Exchange::Either,
+        if sink.reply.is_some() || (sink.bucket.is_some() && sink.kv == KvOperation::Get) {
+            Exchange::Request
+        } else {
+            Exchange::Either
         }
     }
 

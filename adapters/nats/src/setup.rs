@@ -43,9 +43,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             Field::Stream,
             "JetStream stream that stores the messages (empty for core NATS, which can lose them)",
         )],
-        default: |is_one_broker| match is_one_broker {
-            true => &[(Field::Topic, "copy.{topic}")],
-            false => &[],
+        default: |is_one_broker| {
+            if is_one_broker {
+                &[(Field::Topic, "copy.{topic}")]
+            } else {
+                &[]
+            }
         },
         client: |target| Some(command(target, "sub")),
     },

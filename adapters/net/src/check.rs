@@ -31,9 +31,10 @@ pub fn broker(
     out: &mut Diagnostics,
 ) -> Vec<BrokerUrl> {
     let urls = urls(syntax, &config.url, section, out);
-    let (plain, secure) = match urls.first().is_some_and(|url| url.websocket.is_some()) {
-        true => ("ws", "wss"),
-        false => (syntax.plain_scheme, syntax.tls_scheme),
+    let (plain, secure) = if urls.first().is_some_and(|url| url.websocket.is_some()) {
+        ("ws", "wss")
+    } else {
+        (syntax.plain_scheme, syntax.tls_scheme)
     };
     if let Some(tls) = &config.tls {
         if urls.first().is_some_and(|url| !url.tls) {

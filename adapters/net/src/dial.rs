@@ -62,9 +62,10 @@ async fn handshake(
     const HTTP: &[&[u8]] = &[b"http/1.1"];
     let alpn = if url.websocket.is_some() { HTTP } else { alpn };
     let socket = Socket::from(socket);
-    let stream = match url.tls {
-        true => Stream::Tls(start_tls(socket, &url.host, config, alpn).await?),
-        false => Stream::Tcp(socket),
+    let stream = if url.tls {
+        Stream::Tls(start_tls(socket, &url.host, config, alpn).await?)
+    } else {
+        Stream::Tcp(socket)
     };
     let Some(target) = &url.websocket else {
         return Ok(stream);

@@ -168,9 +168,10 @@ impl Disconnect {
     #[must_use]
     pub fn route_state(&self, target: impl fmt::Display) -> ConnectionState {
         let reason = Reason::from(format!("{self} ({target})"));
-        match self.needs_operator {
-            true => ConnectionState::Failed(reason),
-            false => ConnectionState::Reconnecting(reason),
+        if self.needs_operator {
+            ConnectionState::Failed(reason)
+        } else {
+            ConnectionState::Reconnecting(reason)
         }
     }
 }

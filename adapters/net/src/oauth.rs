@@ -203,9 +203,10 @@ impl TokenSource {
         let mut cache = self.cache.lock();
         match result {
             Ok((secret, lifetime)) => {
-                cache.delay = match std::mem::take(&mut cache.is_rejected) {
-                    true => (cache.delay * 2).clamp(MIN_DELAY, MAX_DELAY),
-                    false => Duration::ZERO,
+                cache.delay = if std::mem::take(&mut cache.is_rejected) {
+                    (cache.delay * 2).clamp(MIN_DELAY, MAX_DELAY)
+                } else {
+                    Duration::ZERO
                 };
                 let expires_at = requested_at + lifetime;
                 cache.token = Some((Token { secret, expires_at }, requested_at));

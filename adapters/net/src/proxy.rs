@@ -101,9 +101,10 @@ impl Proxy {
         if is_this_machine(&server.host) || exempt.any(|entry| covers(entry, server)) {
             return Ok(None);
         }
-        let setting = read(match server.tls {
-            true => ["https_proxy", "HTTPS_PROXY"],
-            false => ["http_proxy", "HTTP_PROXY"],
+        let setting = read(if server.tls {
+            ["https_proxy", "HTTPS_PROXY"]
+        } else {
+            ["http_proxy", "HTTP_PROXY"]
         });
         let parse = |(name, text): (_, String)| {
             Self::parse(text.trim()).map_err(|error| error.in_setting(name))

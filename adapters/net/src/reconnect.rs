@@ -122,9 +122,10 @@ pub async fn keep_connected<C: Connector>(
                 }
                 let lifetime = opened.elapsed();
                 delay = delays.after_connection(&disconnect, lifetime);
-                short_connections = match suggests_failover(&disconnect, lifetime) {
-                    true => short_connections + 1,
-                    false => 0,
+                short_connections = if suggests_failover(&disconnect, lifetime) {
+                    short_connections + 1
+                } else {
+                    0
                 };
                 if short_connections == MAX_SHORT_CONNECTIONS {
                     short_connections = 0;
@@ -218,9 +219,10 @@ fn report<C: Connector>(
     disconnect: &Disconnect,
 ) {
     if !disconnect.is_route_only {
-        let state = match disconnect.needs_operator {
-            true => BrokerState::Broken,
-            false => BrokerState::Connecting,
+        let state = if disconnect.needs_operator {
+            BrokerState::Broken
+        } else {
+            BrokerState::Connecting
         };
         status.set(state, Some(disconnect.to_string().into()));
     }

@@ -209,9 +209,10 @@ impl TlsClient {
     pub fn verify(&self) -> Result<(), CertificateRejected> {
         let verifier = Arc::clone(&self.listener.active.borrow().verifier);
         let Some((leaf, intermediates)) = self.chain.split_first() else {
-            return match verifier.client_auth_mandatory() {
-                true => Err(CertificateRejected::Missing),
-                false => Ok(()),
+            return if verifier.client_auth_mandatory() {
+                Err(CertificateRejected::Missing)
+            } else {
+                Ok(())
             };
         };
         if !verifier.offer_client_auth() {

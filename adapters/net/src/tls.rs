@@ -136,9 +136,10 @@ pub(crate) fn certified_key(
     let certified = chain
         .first()
         .and_then(|certificate| public_key(certificate));
-    match key.public_key().as_deref() == certified {
-        true => Ok(CertifiedKey::new(chain, key)),
-        false => Err(InconsistentKeys::KeyMismatch.into()),
+    if key.public_key().as_deref() == certified {
+        Ok(CertifiedKey::new(chain, key))
+    } else {
+        Err(InconsistentKeys::KeyMismatch.into())
     }
 }
 

@@ -164,9 +164,10 @@ impl UrlSyntax {
         if host.is_empty() {
             return Err(UrlError::Host);
         }
-        let (scheme, default_port) = match tls {
-            true => (self.tls_scheme, self.tls_port),
-            false => (self.plain_scheme, self.plain_port),
+        let (scheme, default_port) = if tls {
+            (self.tls_scheme, self.tls_port)
+        } else {
+            (self.plain_scheme, self.plain_port)
         };
         let port = port.map_or(Ok(default_port), str::parse);
         Ok(BrokerUrl {
@@ -199,9 +200,10 @@ impl WebSocketSyntax {
             return Err(UrlError::Trailing);
         }
         let target = WebSocketTarget {
-            resource: match resource.starts_with('/') {
-                true => resource.into(),
-                false => format!("{}{resource}", self.default_path).into(),
+            resource: if resource.starts_with('/') {
+                resource.into()
+            } else {
+                format!("{}{resource}", self.default_path).into()
             },
             subprotocol: self.subprotocol,
         };
@@ -215,9 +217,10 @@ impl WebSocketSyntax {
 impl BrokerUrl {
     /// Returns `host:port`, with brackets around an IPv6 address.
     pub(crate) fn authority(&self) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{}", self.host, self.port),
-            false => format!("{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            format!("[{}]:{}", self.host, self.port)
+        } else {
+            format!("{}:{}", self.host, self.port)
         }
     }
 
@@ -238,9 +241,10 @@ impl fmt::Display for BrokerUrl {
             f.write_str("/")?;
         }
         for byte in self.path.bytes() {
-            match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                true => write!(f, "{}", char::from(byte))?,
-                false => write!(f, "%{byte:02X}")?,
+            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                write!(f, "{}", char::from(byte))?
+            } else {
+                write!(f, "%{byte:02X}")?
             }
         }
         Ok(())

@@ -60,9 +60,10 @@ async fn serve(
     let stream = TokioIo::new(stream);
     let http1 = http1::Builder::new();
     let http2 = http2::Builder::new(TokioExecutor::new());
-    drop(match is_http2 {
-        true => http2.serve_connection(stream, service).await,
-        false => http1.serve_connection(stream, service).await,
+    drop(if is_http2 {
+        http2.serve_connection(stream, service).await
+    } else {
+        http1.serve_connection(stream, service).await
     });
     counts.closed.fetch_add(1, SeqCst);
 }
@@ -153,9 +154,10 @@ async fn only_a_repeatable_request_on_a_reused_connection_is_sent_twice() {
             post(&client, "/").await.unwrap();
         }
         counts.requests.store(0, SeqCst);
-        let error = match is_repeatable {
-            true => client.send_repeatable(request("/close")).await.unwrap_err(),
-            false => post(&client, "/close").await.unwrap_err(),
+        let error = if is_repeatable {
+            client.send_repeatable(request("/close")).await.unwrap_err()
+        } else {
+            post(&client, "/close").await.unwrap_err()
         };
         let expected = is_reused && !is_repeatable;
         assert!(matches!(error, HttpError::Lost { was_reused, .. } if was_reused == expected));

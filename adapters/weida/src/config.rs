@@ -196,9 +196,12 @@ fn translate_wildcards(text: &str) -> Option<String> {
 
 impl SinkConfig {
     pub(crate) fn pattern(&self) -> SinkPattern {
-        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
-            true => SinkPattern::Push,
-            false => SinkPattern::Publish,
+        self.pattern.unwrap_or_else(|| {
+            if is_url(&self.weida) {
+                SinkPattern::Push
+            } else {
+                SinkPattern::Publish
+            }
         })
     }
 

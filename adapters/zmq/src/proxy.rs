@@ -377,9 +377,10 @@ fn accept(
 ) -> Result<Option<Message>, Error> {
     let is_handled = matches!(received, Err(Error::Refused { .. }))
         && (upstream.as_mut()).is_some_and(|upstream| upstream.survives_refusal(socket));
-    match is_handled {
-        true => Ok(None),
-        false => received.map(into_message).map(Some),
+    if is_handled {
+        Ok(None)
+    } else {
+        received.map(into_message).map(Some)
     }
 }
 

@@ -112,9 +112,10 @@ pub(crate) async fn quorum_queue(broker: &Broker, length: RunLength) -> BenchRes
         let channel = &producer.channel;
         let options = BasicPublishOptions::default();
         let sent = channel.basic_publish("".into(), queue.into(), options, &PAYLOAD, persistent);
-        match sent.await?.await?.is_ack() {
-            true => Ok(()),
-            false => Err("RabbitMQ refused a message".into()),
+        if sent.await?.await?.is_ack() {
+            Ok(())
+        } else {
+            Err("RabbitMQ refused a message".into())
         }
     };
     let rate = measure(send, &receiver, length).await;

@@ -32,9 +32,10 @@ impl Device {
         let attempt = || async move {
             let stream = client::connect_from(listener, source).await?;
             let halves = client::connect(stream, &format!("device-{number}"), false).await?;
-            match subscribes {
-                true => client::subscribe(halves, &format!("commands/{number}"), 1).await,
-                false => Ok(halves),
+            if subscribes {
+                client::subscribe(halves, &format!("commands/{number}"), 1).await
+            } else {
+                Ok(halves)
             }
         };
         loop {

@@ -21,9 +21,10 @@ pub(crate) struct Sizes {
 
 impl Sizes {
     pub(crate) fn new(options: &Options) -> Self {
-        let (publishers, idle_clients) = match options.is_smoke {
-            true => (2, 4),
-            false => (100, 10_000),
+        let (publishers, idle_clients) = if options.is_smoke {
+            (2, 4)
+        } else {
+            (100, 10_000)
         };
         Self {
             is_smoke: options.is_smoke,

@@ -49,9 +49,10 @@ pub(crate) async fn rate(
         .ready(Ready::Port(address))
         .spawn()
         .await?;
-    match use_gateway {
-        true => through_gateway(address, length, connections).await,
-        false => bare(address, length, connections).await,
+    if use_gateway {
+        through_gateway(address, length, connections).await
+    } else {
+        bare(address, length, connections).await
     }
 }
 

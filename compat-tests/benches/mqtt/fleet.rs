@@ -175,9 +175,10 @@ async fn start(contender: Contender, fleet: &Fleet, dir: &std::path::Path) -> Be
 
 /// Runs the scenario once. It fails if a message is lost or a client is disconnected under load.
 pub(crate) async fn run(contender: Contender, options: &Options) -> BenchResult<FleetResult> {
-    let (clients, duration) = match options.is_smoke {
-        true => (20, options.window),
-        false => (CLIENTS, DURATION),
+    let (clients, duration) = if options.is_smoke {
+        (20, options.window)
+    } else {
+        (CLIENTS, DURATION)
     };
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

@@ -70,9 +70,10 @@ fn code_blocks(name: &Path, page: &str) -> Vec<Snippet> {
         };
         let mut text = String::new();
         for (line, _) in lines.by_ref().take_while(|(next, _)| next.trim() != "```") {
-            let command_line = match language == "console" && !text.ends_with("\\\n") {
-                true => line.trim_start().strip_prefix("$ "),
-                false => Some(line),
+            let command_line = if language == "console" && !text.ends_with("\\\n") {
+                line.trim_start().strip_prefix("$ ")
+            } else {
+                Some(line)
             };
             text.extend(command_line.map(|command| format!("{command}\n")));
         }

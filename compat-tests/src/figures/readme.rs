@@ -95,10 +95,13 @@ fn comparison(ratio: Option<Ratio>, better: Better) -> String {
         Some(ratio) if ratio.lowest <= 1.0 && ratio.highest >= 1.0 => {
             "no clear difference".to_owned()
         }
-        Some(Ratio { median, .. }) => match (median > 1.0) == (better == Better::Higher) {
-            true => format!("{median:.2} (better)"),
-            false => format!("{median:.2} (worse)"),
-        },
+        Some(Ratio { median, .. }) => {
+            if (median > 1.0) == (better == Better::Higher) {
+                format!("{median:.2} (better)")
+            } else {
+                format!("{median:.2} (worse)")
+            }
+        }
     }
 }
 

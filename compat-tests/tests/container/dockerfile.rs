@@ -59,9 +59,10 @@ pub(crate) fn build(engine: &Engine) {
     let mut mounts: Vec<String> = HOST_MOUNTS
         .map(|folder| format!("{folder}:{folder}:ro"))
         .into();
-    mounts.push(match is_long() {
-        true => format!("{}:/usr/local/rust:ro", toolchain().display()),
-        false => format!("{}:/binary:ro", static_binary().display()),
+    mounts.push(if is_long() {
+        format!("{}:/usr/local/rust:ro", toolchain().display())
+    } else {
+        format!("{}:/binary:ro", static_binary().display())
     });
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let file = repository.join("docker/Dockerfile");

@@ -233,9 +233,10 @@ impl Driver {
         let consumers = self.choose(self.deployment.presence.keys().cloned().collect(), 0.5);
         let short_delay = self.random_millis(300..1500);
         let may_be_long = self.has_long_outages && self.lost_connections;
-        let outage = match may_be_long && self.rng.random_ratio(1, 8) {
-            true => self.random_millis(70_000..150_000),
-            false => short_delay,
+        let outage = if may_be_long && self.rng.random_ratio(1, 8) {
+            self.random_millis(70_000..150_000)
+        } else {
+            short_delay
         };
         match fault {
             Fault::Pause => {

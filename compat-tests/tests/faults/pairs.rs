@@ -486,9 +486,10 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     let to_webhook = deployment.tcp_proxy("webhook", webhook).await;
     let to_subject = deployment.tcp_proxy("subject", nats).await;
     for (name, address) in &further_addresses {
-        let (protocol, scheme, consumer) = match name.ends_with('5') {
-            true => ("mqtt", "mqtt", Consumer::MqttSession(*address, "out/#")),
-            false => ("amqp10", "amqp", Consumer::Link(*address, "results".into())),
+        let (protocol, scheme, consumer) = if name.ends_with('5') {
+            ("mqtt", "mqtt", Consumer::MqttSession(*address, "out/#"))
+        } else {
+            ("amqp10", "amqp", Consumer::Link(*address, "results".into()))
         };
         let proxy = deployment.tcp_proxy(name, *address).await;
         further_brokers += &format!(

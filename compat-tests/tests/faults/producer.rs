@@ -253,9 +253,10 @@ pub(crate) async fn amqp10_connection(
 ) -> TestResult<ConnectionHandle<()>> {
     let stream = TcpStream::connect(listener).await?;
     stream.set_nodelay(true)?;
-    let profile = match login {
-        true => SaslProfile::from(LOGIN),
-        false => SaslProfile::Anonymous,
+    let profile = if login {
+        SaslProfile::from(LOGIN)
+    } else {
+        SaslProfile::Anonymous
     };
     let container = format!("{:x}", rand::random::<u64>());
     let builder = Connection::builder().container_id(container);

@@ -61,9 +61,10 @@ async fn assert_route_delivers_every_payload(
     let (incoming, mut received) = mpsc::channel(MESSAGES);
     let from = source(outgoing).await;
     let to = destination(incoming).await;
-    let delivery = match from.acknowledges && to.acknowledges {
-        true => "at-least-once",
-        false => "at-most-once",
+    let delivery = if from.acknowledges && to.acknowledges {
+        "at-least-once"
+    } else {
+        "at-most-once"
     };
     let config = format!(
         "[gateway]\ndata_dir = 'data'\n[admin]\nbind = '127.0.0.1:0'\n{}\n{}\n\

@@ -64,9 +64,10 @@ impl Index {
             .iter()
             .any(|item| item.to_string().contains("_exception"));
         let response = json!({ "took": 30, "errors": has_errors, "items": items });
-        match loses_response {
-            true => (504, "<html>Gateway Timeout</html>".to_owned()),
-            false => (200, response.to_string()),
+        if loses_response {
+            (504, "<html>Gateway Timeout</html>".to_owned())
+        } else {
+            (200, response.to_string())
         }
     }
 

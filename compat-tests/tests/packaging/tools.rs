@@ -33,9 +33,10 @@ fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
         output.unwrap_or_else(|error| panic!("{command:?}: {error}: run compat-tests/install"));
     let [out, err] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    match output.status.success() {
-        true => Ok(out),
-        false => Err(format!("{out}{err}").into()),
+    if output.status.success() {
+        Ok(out)
+    } else {
+        Err(format!("{out}{err}").into())
     }
 }
 

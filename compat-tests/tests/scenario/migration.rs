@@ -58,9 +58,10 @@ async fn home_made_certificates_are_explained_and_accepted_by_their_pin() {
     let key = shell(folder, &format!("{key} | cut -c -64")).await;
     let pin = format!("pin = 'sha256:{key}'");
     let text = shell(folder, "openssl x509 -in server.crt -noout -text").await;
-    let plain = match text.contains("Version: 1") {
-        true => "X.509 version 1",
-        false => "no subjectAltName",
+    let plain = if text.contains("Version: 1") {
+        "X.509 version 1"
+    } else {
+        "no subjectAltName"
     };
     for version in ["TLSv1.2", "TLSv1.3"] {
         let openssl = format!(

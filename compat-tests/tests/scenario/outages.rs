@@ -257,9 +257,10 @@ to = { listener = "mqtt", topic = "back/{topic}" }
     let text = to_broker_config(&relay.addr().to_string(), back);
     let gateway = Gateway::run(&text).await;
     let mut publisher = start_publisher_with_count(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
-    let (flaps, every) = match is_long() {
-        true => (150, Duration::from_secs(2)),
-        false => (10, Duration::from_millis(300)),
+    let (flaps, every) = if is_long() {
+        (150, Duration::from_secs(2))
+    } else {
+        (10, Duration::from_millis(300))
     };
     for _ in 0..flaps {
         sleep(every).await; // Time between two cuts.

@@ -63,9 +63,10 @@ impl Peer {
                     let number = std::str::from_utf8(&body).unwrap().parse().unwrap();
                     ordered.lock().unwrap().push(number);
                     *counted.lock().unwrap().entry(number).or_default() += 1;
-                    match numbers.remove(&number) {
-                        true => withheld.push(reporter),
-                        false => report_accepted(reporter, body.len()).await,
+                    if numbers.remove(&number) {
+                        withheld.push(reporter)
+                    } else {
+                        report_accepted(reporter, body.len()).await
                     }
                 }
             }

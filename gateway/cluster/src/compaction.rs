@@ -59,9 +59,10 @@ impl Pass {
             self.rest = self.rest.after(last);
         }
         let batch = (rows.into_iter()).fold(Batch::new(), |batch, row| batch.put(row.0, row.1));
-        self.rows = match batch.bytes() < MAX_PAYLOAD_BYTES / 2 {
-            true => MAX_ROWS.min(self.rows * 2),
-            false => self.rows.div_ceil(2),
+        self.rows = if batch.bytes() < MAX_PAYLOAD_BYTES / 2 {
+            MAX_ROWS.min(self.rows * 2)
+        } else {
+            self.rows.div_ceil(2)
         };
         Ok(batch)
     }

@@ -61,10 +61,13 @@ pub async fn read_log(
     while !standby.has_caught_up() {
         let step = async || match standby.first_end {
             None => standby.compare(&member).await,
-            Some(_) => match standby.read(&member, None).await? {
-                true => Ok(()),
-                false => Err(unavailable("records are missing from the log")),
-            },
+            Some(_) => {
+                if standby.read(&member, None).await? {
+                    Ok(())
+                } else {
+                    Err(unavailable("records are missing from the log"))
+                }
+            }
         };
         retry(lease, step).await?;
     }

@@ -194,9 +194,10 @@ impl Owner {
         let is_applied = group.len() > 1 && self.apply(merged).await?.is_ok();
         let mut results = Vec::with_capacity(group.len());
         for Request { batch, .. } in &group {
-            let result = match is_applied {
-                true => Ok(()),
-                false => self.apply(batch.clone().with_deferred_sync()).await?,
+            let result = if is_applied {
+                Ok(())
+            } else {
+                self.apply(batch.clone().with_deferred_sync()).await?
             };
             if result.is_ok() {
                 encode_writes(batch.writes(), &mut change);
@@ -229,9 +230,10 @@ impl Owner {
     async fn append_change(&mut self, mut change: Bytes) -> Result<(), ClusterError> {
         while !change.is_empty() {
             let part = change.split_to(change.len().min(MAX_PAYLOAD_BYTES));
-            let kind = match change.is_empty() {
-                true => Kind::Commit,
-                false => Kind::Part,
+            let kind = if change.is_empty() {
+                Kind::Commit
+            } else {
+                Kind::Part
             };
             self.append(kind, part).await?;
         }

@@ -101,9 +101,10 @@ impl Roster {
     }
 
     fn overdue_at(&self, peer: &Peer) -> Instant {
-        match peer.is_historic {
-            true => peer.seen_at + ANSWER_TIMEOUT,
-            false => peer.seen_at + self.interval() + self.tolerance(),
+        if peer.is_historic {
+            peer.seen_at + ANSWER_TIMEOUT
+        } else {
+            peer.seen_at + self.interval() + self.tolerance()
         }
     }
 

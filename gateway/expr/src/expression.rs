@@ -68,12 +68,13 @@ impl Expression {
     pub fn returning(self, expected: Types) -> Result<Self, CompileError> {
         let found = self.0.types;
         let reason = || format!("the result is {found}; expected {expected}");
-        match found.overlaps(expected) {
-            true => Ok(self),
-            false => Err(CompileError {
+        if found.overlaps(expected) {
+            Ok(self)
+        } else {
+            Err(CompileError {
                 span: 0..self.as_str().len(),
                 problem: CompileProblem::AlwaysFails(reason()),
-            }),
+            })
         }
     }
 

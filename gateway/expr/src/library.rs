@@ -104,9 +104,10 @@ fn read(args: &[CowVal<'_, '_>], size: usize, is_big_endian: bool) -> Result<u64
     let field = rest.and_then(|rest| rest.get(..size));
     let field = field.ok_or_else(out_of_bounds)?.iter();
     let append = |number: u64, byte: &u8| (number << 8) | u64::from(*byte);
-    Ok(match is_big_endian {
-        true => field.fold(0, append),
-        false => field.rfold(0, append),
+    Ok(if is_big_endian {
+        field.fold(0, append)
+    } else {
+        field.rfold(0, append)
     })
 }
 
@@ -116,9 +117,10 @@ fn read_int<'b, 'v, const IS_BIG_ENDIAN: bool, const IS_SIGNED: bool>(
     let size = position(&args, 2);
     let bits = read(&args, size, IS_BIG_ENDIAN)?;
     let unused = 64 - 8 * size;
-    Ok(match IS_SIGNED {
-        true => CowVal::owned(CelInt::from((bits << unused).cast_signed() >> unused)),
-        false => CowVal::Owned(unsigned(bits)),
+    Ok(if IS_SIGNED {
+        CowVal::owned(CelInt::from((bits << unused).cast_signed() >> unused))
+    } else {
+        CowVal::Owned(unsigned(bits))
     })
 }
 

@@ -131,16 +131,18 @@ impl Serialize for Encoder<'_, '_> {
         } else if let Some(number) = value.downcast_ref::<CelUInt>() {
             out.serialize_u64(*number.inner())
         } else if let Some(number) = value.downcast_ref::<CelDouble>() {
-            match number.is_finite() || !out.is_human_readable() {
-                true => out.serialize_f64(*number.inner()),
-                false => Err(S::Error::custom("JSON has no infinity or NaN")),
+            if number.is_finite() || !out.is_human_readable() {
+                out.serialize_f64(*number.inner())
+            } else {
+                Err(S::Error::custom("JSON has no infinity or NaN"))
             }
         } else if let Some(flag) = value.downcast_ref::<CelBool>() {
             out.serialize_bool(*flag.inner())
         } else if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
-            match out.is_human_readable() {
-                true => out.serialize_str(&STANDARD.encode(bytes.inner())),
-                false => out.serialize_bytes(bytes.inner()),
+            if out.is_human_readable() {
+                out.serialize_str(&STANDARD.encode(bytes.inner()))
+            } else {
+                out.serialize_bytes(bytes.inner())
             }
         } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
             let elements = list.inner().iter();

@@ -137,9 +137,10 @@ fn count_values(
             Some(_) => *count += length / 4,
         }
     }
-    match *count > MAX_VALUES {
-        true => Err(format!("it has more than {MAX_VALUES} values")),
-        false => Ok(()),
+    if *count > MAX_VALUES {
+        Err(format!("it has more than {MAX_VALUES} values"))
+    } else {
+        Ok(())
     }
 }
 

@@ -90,9 +90,10 @@ impl<'a> Rewriter<'a> {
             message_loop: None,
             patterns: Vec::new(),
         };
-        match rewriter.visit(tree, 0)?.steps > MAX_STEPS {
-            true => Err(rewriter.error(tree.id, CompileProblem::TooExpensive)),
-            false => Ok(rewriter.patterns),
+        if rewriter.visit(tree, 0)?.steps > MAX_STEPS {
+            Err(rewriter.error(tree.id, CompileProblem::TooExpensive))
+        } else {
+            Ok(rewriter.patterns)
         }
     }
 

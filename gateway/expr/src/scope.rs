@@ -104,13 +104,13 @@ impl<'a> Scope<'a> {
             "protobuf" => {
                 let message_type = self.message_type?;
                 // No bytes are a valid message, but a deletion is not one.
-                Some(
-                    self.protobuf
-                        .get_or_init(|| match is_deletion(self.envelope) {
-                            true => Err(document::invalid("Protobuf", payload, "")),
-                            false => message_type.decode(payload),
-                        }),
-                )
+                Some(self.protobuf.get_or_init(|| {
+                    if is_deletion(self.envelope) {
+                        Err(document::invalid("Protobuf", payload, ""))
+                    } else {
+                        message_type.decode(payload)
+                    }
+                }))
             }
             _ => None,
         }

@@ -198,9 +198,10 @@ fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
         (operators::EQUALS | operators::NOT_EQUALS, [left, right]) => {
             let left = check(left)?;
             let right = check(right)?;
-            return match left.overlaps(right) || [left, right].contains(&Types::NULL) {
-                true => Ok(Types::BOOL),
-                false => fail(tree, format!("{left} never equals {right}")),
+            return if left.overlaps(right) || [left, right].contains(&Types::NULL) {
+                Ok(Types::BOOL)
+            } else {
+                fail(tree, format!("{left} never equals {right}"))
             };
         }
         _ => {}

@@ -42,9 +42,10 @@ impl JsonEndpoint {
                 ..ClientTlsConfig::default()
             }),
             // Without TLS, a proxy could read passwords and replace keys.
-            proxy: match server.tls {
-                true => HttpProxy::Environment,
-                false => HttpProxy::Direct,
+            proxy: if server.tls {
+                HttpProxy::Environment
+            } else {
+                HttpProxy::Direct
             },
             ..HttpOptions::default()
         };

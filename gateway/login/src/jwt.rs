@@ -166,9 +166,10 @@ impl Issuer {
         let JwtConfig {
             issuer, audience, ..
         } = &self.config;
-        let is_for_us = match audience.is_empty() {
-            true => token.audience.is_empty(),
-            false => audience.iter().any(|ours| token.audience.contains(ours)),
+        let is_for_us = if audience.is_empty() {
+            token.audience.is_empty()
+        } else {
+            audience.iter().any(|ours| token.audience.contains(ours))
         };
         is_for_us
             && (issuer.is_none() || *issuer == token.issuer)

@@ -59,9 +59,10 @@ impl KeySet {
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(bytes).map_while(Result::ok);
         let keys = keys.chain(certified).filter_map(|der| public_key(&der));
         let keys = Vec::from_iter(keys.filter_map(Key::new));
-        match keys.is_empty() {
-            true => Err(KeyError::Empty),
-            false => Self::new(keys),
+        if keys.is_empty() {
+            Err(KeyError::Empty)
+        } else {
+            Self::new(keys)
         }
     }
 
@@ -146,9 +147,10 @@ fn json_keys(bytes: &[u8]) -> Result<Vec<Key>, KeyError> {
     let keys = Vec::from_iter(entries.iter().filter_map(key));
     // Only a well-formed set may withdraw all keys. Each key has a type (RFC 7517 §4.1).
     let is_well_formed = entries.iter().all(|entry| entry["kty"].is_string());
-    match keys.is_empty() && !is_well_formed {
-        true => Err(KeyError::Json),
-        false => Ok(keys),
+    if keys.is_empty() && !is_well_formed {
+        Err(KeyError::Json)
+    } else {
+        Ok(keys)
     }
 }
 

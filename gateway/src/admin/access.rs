@@ -52,9 +52,10 @@ impl Caller {
 
     fn require_role(self, required: Role) -> Result<Self, AccessDenied> {
         let actual = self.role;
-        match actual >= required {
-            true => Ok(self),
-            false => Err(AccessDenied::Role { actual, required }),
+        if actual >= required {
+            Ok(self)
+        } else {
+            Err(AccessDenied::Role { actual, required })
         }
     }
 
@@ -391,9 +392,10 @@ fn has_domain_host(request: &Request) -> bool {
         return false;
     };
     let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
-    let name = match port.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => name,
-        false => host,
+    let name = if port.bytes().all(|byte| byte.is_ascii_digit()) {
+        name
+    } else {
+        host
     };
     let is_address = name.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok();
     name.contains('.') && !is_address && !name.ends_with(".localhost")

@@ -267,9 +267,10 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .route("/api/v1/drain", post(process::drain))
         .route("/api/v1/retire", post(process::retire))
         .route("/api/v1/audit", get(events::audit));
-    let dashboard_files = match dashboard {
-        true => access.unauthenticated(&state, dashboard::files()),
-        false => Router::new(),
+    let dashboard_files = if dashboard {
+        access.unauthenticated(&state, dashboard::files())
+    } else {
+        Router::new()
     };
     access
         .guard_probes(&state, probes)

@@ -327,10 +327,7 @@ fn from_config(
         ));
     }
 
-    let scheme = match admin.uses_tls {
-        true => "https",
-        false => "http",
-    };
+    let scheme = if admin.uses_tls { "https" } else { "http" };
     let url = format!("{scheme}://{}", reachable(bind));
     Ok((AdminEndpoint::Url(url, tls.clone()), token))
 }

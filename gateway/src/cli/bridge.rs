@@ -190,9 +190,10 @@ impl Arguments {
         let mut sink = self.broker(Side::To, &draft, input)?;
         // If source and destination share one `[[broker]]` table, the gateway can detect its own
         // messages and avoid a loop.
-        match source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
-            true => sink = source.clone(),
-            false => draft.brokers.push(sink.clone()),
+        if source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
+            sink = source.clone();
+        } else {
+            draft.brokers.push(sink.clone());
         }
         if self.ca_file.is_some() && !source.url.scheme.tls && !sink.url.scheme.tls {
             return Err(terminal::usage(

@@ -116,8 +116,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     } else if arguments.format == Format::Text {
         orphans::print_local(&config);
     }
-    match arguments.connect {
-        true => connect::run(&config),
-        false => OK,
+    if arguments.connect {
+        connect::run(&config)
+    } else {
+        OK
     }
 }

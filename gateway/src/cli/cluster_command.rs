@@ -50,9 +50,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     match &arguments.command {
         Command::Status { admin, json } => {
             let cluster = status(global, admin)?;
-            Ok(match json {
-                true => terminal::out(json!({ "schema": 1, "cluster": cluster })),
-                false => terminal::out(describe(&cluster)),
+            Ok(if *json {
+                terminal::out(json!({ "schema": 1, "cluster": cluster }))
+            } else {
+                terminal::out(describe(&cluster))
             })
         }
         Command::Import { folder, replace } => import(global, folder.as_deref(), *replace),

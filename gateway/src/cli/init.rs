@@ -156,15 +156,14 @@ impl GeneratedConfig {
         // With a single broker in a container, route between that broker and the gateway's own
         // listener.
         use_join_routes |= generated.container.is_some() && generated.draft.brokers.len() == 1;
-        match use_join_routes {
-            true => join::add_routes(&mut generated, arguments)?,
-            false => {
-                if generated.draft.brokers.is_empty() {
-                    join::add_clients(&mut generated, arguments, false)?;
-                    generated.selectors.push(None);
-                }
-                dialog.ask_for_routes(&mut generated)?;
+        if use_join_routes {
+            join::add_routes(&mut generated, arguments)?;
+        } else {
+            if generated.draft.brokers.is_empty() {
+                join::add_clients(&mut generated, arguments, false)?;
+                generated.selectors.push(None);
             }
+            dialog.ask_for_routes(&mut generated)?;
         }
 
         let bind = generated.bind_address(generated.admin);

@@ -247,9 +247,10 @@ impl GlobalArgs {
     /// below the working directory comes before an installed gateway.
     fn running_config_file(&self) -> PathBuf {
         let demo = generated_file(QUICKSTART_DATA_DIR);
-        match is_running(&demo) {
-            true => self.find_file(&[DEFAULT_FILE.into(), demo]),
-            false => self.file_or_demo(),
+        if is_running(&demo) {
+            self.find_file(&[DEFAULT_FILE.into(), demo])
+        } else {
+            self.file_or_demo()
         }
     }
 

@@ -55,17 +55,23 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             let names: String = file.names().map(|name| format!("{name}\n")).collect();
             Ok(terminal::out_bytes(names.as_bytes()))
         }
-        Command::Delete { user } => edit(&path, |file| match file.delete(user) {
-            true => Ok(()),
-            false => Err(terminal::fail_with(format!("user {user:?} not found"))),
+        Command::Delete { user } => edit(&path, |file| {
+            if file.delete(user) {
+                Ok(())
+            } else {
+                Err(terminal::fail_with(format!("user {user:?} not found")))
+            }
         }),
         #[cfg(feature = "scram")]
         Command::Set { user, scram: true } => set(&path, user, HashScheme::Scram),
         Command::Set { user, .. } => set(&path, user, HashScheme::Argon2id),
-        Command::Verify { user } => match existing(&path)?.verify(user, &read_password(false)?) {
-            true => Ok(OK),
-            false => Err(terminal::fail_with("wrong user name or password")),
-        },
+        Command::Verify { user } => {
+            if existing(&path)?.verify(user, &read_password(false)?) {
+                Ok(OK)
+            } else {
+                Err(terminal::fail_with("wrong user name or password"))
+            }
+        }
     }
 }
 

@@ -11,9 +11,12 @@ use crate::config::Config;
 pub(super) fn in_use(config: &Config) -> Vec<SocketAddr> {
     let listeners = config.instances.iter().flat_map(|instance| {
         let addresses = instance.caps.addresses.iter().filter_map(Bind::ip);
-        addresses.filter(|address| match instance.caps.is_udp {
-            true => is_in_use(UdpSocket::bind(address)),
-            false => is_in_use(TcpListener::bind(address)),
+        addresses.filter(|address| {
+            if instance.caps.is_udp {
+                is_in_use(UdpSocket::bind(address))
+            } else {
+                is_in_use(TcpListener::bind(address))
+            }
         })
     });
     let admin = Some(config.admin.bind).filter(|address| is_in_use(TcpListener::bind(address)));

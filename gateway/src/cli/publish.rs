@@ -78,9 +78,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     let route = percent_encode(&arguments.route);
     let path = format!("/api/v1/routes/{route}/publish");
     let record = client.json(Method::Post(&request.to_string()), &path)?;
-    let printed = terminal::out(match arguments.json {
-        true => to_json(&record),
-        false => describe(&record),
+    let printed = terminal::out(if arguments.json {
+        to_json(&record)
+    } else {
+        describe(&record)
     });
     let outcome = record["outcome"].as_str();
     if outcome == Some("waiting") {
@@ -92,9 +93,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 
 pub(super) fn read_payload(file: &Path) -> Result<Vec<u8>, u8> {
     let read = || {
-        let reader: Box<dyn Read> = match file == Path::new("-") {
-            true => Box::new(std::io::stdin()),
-            false => Box::new(std::fs::File::open(file)?),
+        let reader: Box<dyn Read> = if file == Path::new("-") {
+            Box::new(std::io::stdin())
+        } else {
+            Box::new(std::fs::File::open(file)?)
         };
         let mut payload = Vec::new();
         let size = reader

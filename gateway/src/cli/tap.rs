@@ -66,9 +66,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 impl Printer<'_> {
     fn print(&mut self, line: &Value) -> ControlFlow<Stop> {
         if let Some(record) = line.get("message") {
-            let text = match self.arguments.json {
-                true => to_json(record),
-                false => describe(record),
+            let text = if self.arguments.json {
+                to_json(record)
+            } else {
+                describe(record)
             };
             self.printed += 1;
             // A write fails when the reader of a pipe has exited.

@@ -84,9 +84,10 @@ fn is_printable(symbol: char) -> bool {
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for symbol in text.chars() {
-        match is_printable(symbol) {
-            true => escaped.push(symbol),
-            false => escaped.extend(symbol.escape_default()),
+        if is_printable(symbol) {
+            escaped.push(symbol)
+        } else {
+            escaped.extend(symbol.escape_default())
         }
     }
     escaped

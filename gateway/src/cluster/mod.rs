@@ -62,9 +62,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 impl From<ClusterError> for RunError {
     fn from(error: ClusterError) -> Self {
         Self {
-            exit: match error.should_rejoin() {
-                true => ExitStatus::Rejoin,
-                false => ExitStatus::Fatal,
+            exit: if error.should_rejoin() {
+                ExitStatus::Rejoin
+            } else {
+                ExitStatus::Fatal
             },
             reason: logging::error_chain(&error),
             active: None,

@@ -169,9 +169,10 @@ fn report_missing_address(
         return true;
     };
     let keys = split_address_keys.join("` and `");
-    let help = match section.has(key) {
-        true => format!("remove `{keys}`; the host and port are part of `{key}`"),
-        false => format!("replace `{keys}` with `{key} = \"{address}\"`"),
+    let help = if section.has(key) {
+        format!("remove `{keys}`; the host and port are part of `{key}`")
+    } else {
+        format!("replace `{keys}` with `{key} = \"{address}\"`")
     };
     report!(out, error "E003" at section.key(first),
         "unknown key `{first}`"; help: "{help}");
@@ -272,9 +273,10 @@ fn select_adapter<'a>(
                 .find(|other| Some(other.protocol) == suggestion),
         );
     }
-    let help = match similar.is_empty() {
-        true => format!("write {}; {BUILD_HINT}", protocol_choices(&available)),
-        false => format!("write {}", protocol_choices(&similar)),
+    let help = if similar.is_empty() {
+        format!("write {}; {BUILD_HINT}", protocol_choices(&available))
+    } else {
+        format!("write {}", protocol_choices(&similar))
     };
     let message = format!("this build has no protocol {protocol:?}");
     out.error("E008", location, message, help);
@@ -480,9 +482,10 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
             continue;
         }
         for catch_all in earlier.iter().filter(admits_all).map(|first| json!(first)) {
-            let help = match admits_all(&method) {
-                true => format!("remove {name} or {catch_all} from `auth`"),
-                false => format!("move {catch_all} to the end of `auth`"),
+            let help = if admits_all(&method) {
+                format!("remove {name} or {catch_all} from `auth`")
+            } else {
+                format!("move {catch_all} to the end of `auth`")
             };
             report!(out, error "E053" at &location,
                 "{name} is never tried, because {catch_all} admits every client first";

@@ -97,9 +97,10 @@ fn memory_thresholds(
     let high = bytes("memory_high", &table.memory_high);
     let (high, max) = high.zip(bytes("memory_max", &table.memory_max))?;
     if high > max {
-        let key = match section.has("memory_high") {
-            true => "memory_high",
-            false => "memory_max",
+        let key = if section.has("memory_high") {
+            "memory_high"
+        } else {
+            "memory_max"
         };
         report!(out, error "E041" at section.value(key),
             "`memory_high` ({}) is above `memory_max` ({})", table.memory_high, table.memory_max;

@@ -150,9 +150,10 @@ pub fn load_offline(input: &ConfigInput, needed: &[&str]) -> Result<Config, Diag
         !ENVIRONMENT_ERRORS.contains(&entry.code)
             || needed.iter().any(|key| entry.path.contains(key))
     });
-    match out.has_errors() {
-        true => Err(out),
-        false => Ok(config),
+    if out.has_errors() {
+        Err(out)
+    } else {
+        Ok(config)
     }
 }
 
@@ -188,9 +189,10 @@ pub fn load_files(
     }
     let config = snapshot.scope(|| build(&root, input, files, &mut out));
     (config.loaded.snapshot).copy_from(snapshot, |_| config.is_in_cluster());
-    match out.has_errors() {
-        true => Err(out),
-        false => Ok((config, out)),
+    if out.has_errors() {
+        Err(out)
+    } else {
+        Ok((config, out))
     }
 }
 

@@ -102,9 +102,10 @@ impl Config {
     /// Runs `work`, which builds parts of the gateway. In a cluster, that can be long after the
     /// validation, so `work` reads the files as they were then.
     pub(crate) fn with_files<T>(&self, work: impl FnOnce() -> T) -> T {
-        match self.is_in_cluster() {
-            true => self.loaded.snapshot.scope(work),
-            false => work(),
+        if self.is_in_cluster() {
+            self.loaded.snapshot.scope(work)
+        } else {
+            work()
         }
     }
 

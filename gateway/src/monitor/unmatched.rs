@@ -115,9 +115,10 @@ impl MatchWatch {
         let patterns = patterns(config);
         let has_filters = !(source.filters.is_empty() && source.prefixes.is_empty());
         for &topic in topics {
-            let distance = |pattern: &&str| match source.prefixes.is_empty() {
-                true => edit_distance(source.syntax, pattern, topic),
-                false => {
+            let distance = |pattern: &&str| {
+                if source.prefixes.is_empty() {
+                    edit_distance(source.syntax, pattern, topic)
+                } else {
                     let start = &topic[..topic.floor_char_boundary(pattern.len())];
                     edit_distance(source.syntax, pattern, start)
                 }

@@ -372,9 +372,10 @@ fn create_resources(
 ) -> Result<Resources, RunError> {
     let settings = &config.settings.identity;
     // A key that a rotation is about to replace must not enter the snapshot.
-    let previous = match is_in_snapshot(&settings.key_file) {
-        true => identity::load(settings).ok(),
-        false => FileSnapshot::default().scope(|| identity::load(settings).ok()),
+    let previous = if is_in_snapshot(&settings.key_file) {
+        identity::load(settings).ok()
+    } else {
+        FileSnapshot::default().scope(|| identity::load(settings).ok())
     };
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
     let identity = identity::load_or_create(settings).map_err(fatal)?;

@@ -115,9 +115,10 @@ impl Preparer {
         snapshot.copy_from(&active.loaded.snapshot, |path| {
             path == identity.key_file || Some(path) == identity.cert_file.as_deref()
         });
-        match config.is_in_cluster() {
-            true => snapshot.scope(|| self.prepare(trigger, config, snapshot.clone())),
-            false => self.prepare(trigger, config, snapshot),
+        if config.is_in_cluster() {
+            snapshot.scope(|| self.prepare(trigger, config, snapshot.clone()))
+        } else {
+            self.prepare(trigger, config, snapshot)
         }
     }
 

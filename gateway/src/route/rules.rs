@@ -212,9 +212,10 @@ impl RouteRules {
         changes: Changes<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), (Outcome, Reason)> {
-        let key_result = match changes.lacks_ordering_key {
-            true => Ok(()),
-            false => self.set_ordering_key(envelope),
+        let key_result = if changes.lacks_ordering_key {
+            Ok(())
+        } else {
+            self.set_ordering_key(envelope)
         };
         self.change_headers(envelope)?;
         changes.apply(envelope).map_err(|error| {

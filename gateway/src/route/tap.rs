@@ -191,9 +191,10 @@ impl Span for TapSpan {
 
     fn end(mut self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>) {
         self.send(|| {
-            let ending = match self.is_spooled {
-                true => Ending::plain(TapOutcome::Spooled),
-                false => Ending::new(outcome, self.route.is_request),
+            let ending = if self.is_spooled {
+                Ending::plain(TapOutcome::Spooled)
+            } else {
+                Ending::new(outcome, self.route.is_request)
             };
             Update::Ended(Box::new(Ending { attempts, ..ending }))
         });

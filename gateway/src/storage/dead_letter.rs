@@ -140,9 +140,10 @@ impl DeadLetterIndex {
     fn size_of(&self, is_overflow: bool) -> (usize, u64) {
         let count = self.overflow.values().map(|(_, rows)| rows.len()).sum();
         let bytes = self.overflow.values().map(|(bytes, _)| bytes).sum();
-        match is_overflow {
-            true => (count, bytes),
-            false => (self.rows.len() - count, self.bytes - bytes),
+        if is_overflow {
+            (count, bytes)
+        } else {
+            (self.rows.len() - count, self.bytes - bytes)
         }
     }
 

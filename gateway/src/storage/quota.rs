@@ -71,13 +71,14 @@ impl TenantQuota {
         let (used, max_bytes) = self.usage();
         let needed = used.saturating_add(batch.bytes() as u64);
         let bound = batch.size_limit(max_bytes);
-        match needed <= bound {
-            true => Ok(()),
-            false => Err(StoreError::Full {
+        if needed <= bound {
+            Ok(())
+        } else {
+            Err(StoreError::Full {
                 needed,
                 bound,
                 unit: "bytes of tenant quota",
-            }),
+            })
         }
     }
 }

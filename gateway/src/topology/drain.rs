@@ -173,11 +173,12 @@ impl Shutdown {
         })
         .await;
         let now = Instant::now();
-        phases.set_deadline(match abort.is_cancelled() {
-            true => now,
+        phases.set_deadline(if abort.is_cancelled() {
+            now
+        } else {
             // Leave some time for the last transport receipts, even if another component has used
             // up the whole timeout.
-            false => deadline.max(now + CLOSE_TIME / 2),
+            deadline.max(now + CLOSE_TIME / 2)
         });
         let _: weida_bridge::ShutdownSummary = self
             .background

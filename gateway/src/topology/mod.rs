@@ -190,9 +190,10 @@ impl Topology {
             let mut stopping = self.stopping.iter();
             let predecessor = stopping.rfind(|(old, _)| has_same_name(old, &component.spec));
             let predecessor = predecessor.map(|(.., lifetime)| lifetime.clone());
-            let scope = match stops_last(&component.spec.adapter) {
-                true => &mut self.background,
-                false => &mut self.components,
+            let scope = if stops_last(&component.spec.adapter) {
+                &mut self.background
+            } else {
+                &mut self.components
             };
             component.start(task, predecessor, scope, self.failed.clone());
         }

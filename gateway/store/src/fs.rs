@@ -213,9 +213,10 @@ impl FileSystem for Directory {
     }
 
     fn sync(&self) -> io::Result<()> {
-        match self.syncs {
-            true => self.handle()?.sync_all(),
-            false => Ok(()),
+        if self.syncs {
+            self.handle()?.sync_all()
+        } else {
+            Ok(())
         }
     }
 
@@ -242,9 +243,12 @@ impl FileSystem for Directory {
         builder.recursive(true).mode(0o700).create(&self.path)?;
         *self.handle.lock() = None;
         for file in deleted {
-            file.restore(|copy| match file.name == LOCK {
-                true => lock(copy),
-                false => copy.sync_data(),
+            file.restore(|copy| {
+                if file.name == LOCK {
+                    lock(copy)
+                } else {
+                    copy.sync_data()
+                }
             })?;
         }
         if let Ok(parent) = std::fs::File::open(self.path.join("..")) {
@@ -281,9 +285,10 @@ impl File for DiskFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        match self.syncs {
-            true => self.open.file.read().sync_data(),
-            false => Ok(()),
+        if self.syncs {
+            self.open.file.read().sync_data()
+        } else {
+            Ok(())
         }
     }
 }

@@ -97,9 +97,10 @@ fn rank(first: &[u8], rows: u64, key: &[u8]) -> u64 {
     let mut high = rows;
     while low < high {
         let middle = low.midpoint(high);
-        match (number + middle).to_be_bytes()[..] < *rest {
-            true => low = middle + 1,
-            false => high = middle,
+        if (number + middle).to_be_bytes()[..] < *rest {
+            low = middle + 1;
+        } else {
+            high = middle;
         }
     }
     low

@@ -95,9 +95,10 @@ impl PrefixVote {
         if self.lead == 0 {
             self.winner = InlineKey::default().join(prefix).unwrap_or_default();
         }
-        match *self.winner == *prefix {
-            true => self.lead += 1,
-            false => self.lead -= 1,
+        if *self.winner == *prefix {
+            self.lead += 1;
+        } else {
+            self.lead -= 1;
         }
     }
 }

@@ -114,9 +114,10 @@ pub(crate) fn recover(
     let file = segments.last().map(|name| name.file());
     replay.skip_to(head, file.as_deref().unwrap_or("head"));
 
-    let is_unreadable = match has_checkpoint {
-        true => expects_records && replay.bytes == 0 && !has_intact_record(fs, files.keys())?,
-        false => !is_new && replay.bytes == 0,
+    let is_unreadable = if has_checkpoint {
+        expects_records && replay.bytes == 0 && !has_intact_record(fs, files.keys())?
+    } else {
+        !is_new && replay.bytes == 0
     };
     if is_unreadable {
         return Err(Error::Unreadable);
@@ -227,9 +228,10 @@ impl Replay<'_> {
             && is_cut_short(name, intact_end, rest(intact_end));
         let last = dropped.last().map_or(0, |record| record.sequence + 1);
         let records = last.saturating_sub(self.state.next_sequence).max(1);
-        match is_torn {
-            true => self.report(DamageKind::TornWrite, &file, records),
-            false => self.report(DamageKind::RolledBack, &file, records),
+        if is_torn {
+            self.report(DamageKind::TornWrite, &file, records);
+        } else {
+            self.report(DamageKind::RolledBack, &file, records);
         }
         Ok(Some(end))
     }

@@ -275,9 +275,10 @@ impl File for SimulatedFile {
             file.resize(file.len().max(end), 0);
             file[offset..end].copy_from_slice(&data[..end - offset]);
         });
-        match end == offset + data.len() {
-            true => Ok(()),
-            false => Err(ErrorKind::StorageFull.into()),
+        if end == offset + data.len() {
+            Ok(())
+        } else {
+            Err(ErrorKind::StorageFull.into())
         }
     }
 

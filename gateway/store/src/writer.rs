@@ -289,9 +289,10 @@ impl Writer {
     /// # Errors
     /// After an error, the batches stay visible, but a crash may undo them.
     pub fn sync(&mut self) -> Result<(), Error> {
-        match self.has_unlogged_removals {
-            true => self.checkpoint(),
-            false => self.sync_log(),
+        if self.has_unlogged_removals {
+            self.checkpoint()
+        } else {
+            self.sync_log()
         }
     }
 

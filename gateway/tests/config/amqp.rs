@@ -306,9 +306,10 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
         let ends = format!("from = {{ {from} }}\nto = {{ broker = 'nats', subject = 'a' }}");
         let text = format!("{EXAMPLE}{nats}\n[[route]]\nname = 'more'\n{ends}\n{more}");
         let (config, _) = load_with(&text, &[]).unwrap();
-        let route = match from.contains("rabbit") {
-            true => &end_of_route(&component::<Amqp091Broker>(&config).sources, "more").spec,
-            false => &end_of_route(&component::<Amqp10Broker>(&config).sources, "more").spec,
+        let route = if from.contains("rabbit") {
+            &end_of_route(&component::<Amqp091Broker>(&config).sources, "more").spec
+        } else {
+            &end_of_route(&component::<Amqp10Broker>(&config).sources, "more").spec
         };
         assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
         assert_eq!(route.source_route().delivery, expected, "{from} {more}");

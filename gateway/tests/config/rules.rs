@@ -262,12 +262,13 @@ fn reply_with_copied_headers_may_use_another_filter_of_the_bridge() {
 
 /// Returns the `from` and `to` tables of a route with random filters and a random template.
 fn random_direction(from: &str, to: &str, random: &mut StdRng) -> [String; 2] {
-    let table = |broker: &str, value: String| match broker.starts_with("nats") {
-        true => {
+    let table = |broker: &str, value: String| {
+        if broker.starts_with("nats") {
             let value = value.replace('/', ".").replace('#', ">");
             format!("broker = '{broker}', subject = {value}")
+        } else {
+            format!("broker = '{broker}', topic = {value}")
         }
-        false => format!("broker = '{broker}', topic = {value}"),
     };
     let mut filters = ["up/#", "down/#", "both/#", "site/up/#", "site/both/#"];
     filters.shuffle(random);

@@ -183,9 +183,10 @@ fn each_socket_pattern_pairs_with_one_weida_pattern() {
     for (socket, matching_pattern) in sockets {
         for (pattern, address, is_source) in weida {
             let weida = format!("{{ weida = \"{address}\", pattern = \"{pattern}\" }}");
-            let (from, to) = match is_source {
-                true => (weida, "{ socket = \"s\" }".to_owned()),
-                false => ("{ socket = \"s\" }".to_owned(), weida),
+            let (from, to) = if is_source {
+                (weida, "{ socket = \"s\" }".to_owned())
+            } else {
+                ("{ socket = \"s\" }".to_owned(), weida)
             };
             let text = format!(
                 r#"
@@ -222,9 +223,10 @@ subscribe = [""]
             );
             let mut found = codes(load_with(&text, &[]));
             found.dedup();
-            let expected: &[&str] = match matching_pattern == pattern {
-                true => &[],
-                false => &["E048"],
+            let expected: &[&str] = if matching_pattern == pattern {
+                &[]
+            } else {
+                &["E048"]
             };
             assert_eq!(found, expected, "{socket} and {pattern}");
         }

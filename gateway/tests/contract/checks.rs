@@ -76,12 +76,13 @@ async fn start(peer: &dyn Peer) -> (Server, Gateway) {
 
 /// Returns a rule that gives `answer` to the first `times` copies of `payload`.
 fn fail(payload: &'static str, answer: Answer, mut times: usize) -> impl FnMut(&str) -> Answer {
-    move |received| match received == payload && times > 0 {
-        true => {
+    move |received| {
+        if received == payload && times > 0 {
             times -= 1;
             answer
+        } else {
+            Answer::Accept
         }
-        false => Answer::Accept,
     }
 }
 

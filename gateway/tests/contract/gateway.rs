@@ -45,11 +45,10 @@ impl Gateway {
     pub(crate) async fn start_in(folder: TempDir, peer: &dyn Peer, addresses: &[String]) -> Self {
         let is_tls = folder.path().join("ca.pem").exists();
         let urls = Vec::from_iter(addresses.iter().map(|address| peer.url(address, is_tls)));
-        let tls = match is_tls {
-            true => {
-                "tls = { ca_file = 'ca.pem', cert_file = 'client.crt', key_file = 'client.key' }"
-            }
-            false => "",
+        let tls = if is_tls {
+            "tls = { ca_file = 'ca.pem', cert_file = 'client.crt', key_file = 'client.key' }"
+        } else {
+            ""
         };
         let broker = peer.broker_keys(is_tls).map(|keys| {
             format!(

@@ -92,9 +92,10 @@ pub(crate) async fn renames_leak_nothing(peer: &dyn Peer) {
     let mut gateway = Gateway::start(peer, &[address.to_string()]).await;
     let first = gateway.config();
     // The store keeps the session of a removed MQTT broker, which may still have a backlog for it.
-    let broker_names = match first.contains("mqtt://") {
-        true => 2,
-        false => usize::MAX,
+    let broker_names = if first.contains("mqtt://") {
+        2
+    } else {
+        usize::MAX
     };
     let rename = async |gateway: &mut Gateway, number: usize| {
         let config = first

@@ -112,9 +112,10 @@ impl<C: Codec> Queue<C> {
     /// Returns how the queue distributes its messages.
     #[must_use]
     pub const fn kind(&self) -> QueueKind {
-        match self.has_subscriptions {
-            true => QueueKind::Subscriptions,
-            false => QueueKind::Shared,
+        if self.has_subscriptions {
+            QueueKind::Subscriptions
+        } else {
+            QueueKind::Shared
         }
     }
 
@@ -144,9 +145,10 @@ impl<C: Codec> Queue<C> {
         self.loaded().await;
         let Commit(mut commit) = self.offer(Arc::new(message))?;
         let result = commit.wait_for(Option::is_some).await;
-        match result.is_ok_and(|is_stored| *is_stored == Some(true)) {
-            true => Ok(()),
-            false => Err(OfferError::StoreFull),
+        if result.is_ok_and(|is_stored| *is_stored == Some(true)) {
+            Ok(())
+        } else {
+            Err(OfferError::StoreFull)
         }
     }
 
@@ -197,9 +199,10 @@ impl<C: Codec> Queue<C> {
 
     /// Returns the level that a committed message has reached.
     pub(crate) fn level(&self) -> Acknowledgement {
-        match self.store.is_durable() {
-            true => Acknowledgement::Stored,
-            false => Acknowledgement::Accepted,
+        if self.store.is_durable() {
+            Acknowledgement::Stored
+        } else {
+            Acknowledgement::Accepted
         }
     }
 }

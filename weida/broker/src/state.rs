@@ -235,9 +235,10 @@ impl<C: Codec> QueueState<C> {
         let mut matching = std::mem::take(&mut self.matching);
         let groups = self.groups.iter();
         matching.extend(groups.filter_map(|(id, group)| group.matches(seq, &row).then_some(*id)));
-        let result = match may_exceed {
-            true => Ok(()),
-            false => self.make_room(&matching, &row, now),
+        let result = if may_exceed {
+            Ok(())
+        } else {
+            self.make_room(&matching, &row, now)
         };
         if result.is_ok() {
             for id in &matching {

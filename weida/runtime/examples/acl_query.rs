@@ -44,9 +44,10 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
     let publisher = listener
         .publisher("/prices")?
         .with_admission(move |request| {
-            match is_allowed(request.peer.and_then(PeerIdentity::key)) {
-                true => Admission::Record,
-                false => Admission::DeclineCopies,
+            if is_allowed(request.peer.and_then(PeerIdentity::key)) {
+                Admission::Record
+            } else {
+                Admission::DeclineCopies
             }
         });
     let replier = listener.replier("/prices/may-i")?;

@@ -146,10 +146,13 @@ impl Connector {
             address_key: *peer,
             previous_key,
         });
-        let crypto = crypto.map_err(|error| match client_tls.trust.is_empty() {
-            // An empty trust store is deliberate, so do not retry.
-            true => DialFailure::Failed(error),
-            false => DialFailure::CredentialsUnavailable(error),
+        let crypto = crypto.map_err(|error| {
+            if client_tls.trust.is_empty() {
+                // An empty trust store is deliberate, so do not retry.
+                DialFailure::Failed(error)
+            } else {
+                DialFailure::CredentialsUnavailable(error)
+            }
         })?;
         let name = tls::server_name(host)?;
         let lookup = Lookup {
@@ -233,9 +236,10 @@ impl Connector {
                 return Err(error.into());
             };
             let error = crypto.failure(&reason).unwrap_or(error);
-            return Err(match tls::is_transient_failure(&reason) {
-                true => DialFailure::CredentialsUnavailable(error),
-                false => DialFailure::Failed(error),
+            return Err(if tls::is_transient_failure(&reason) {
+                DialFailure::CredentialsUnavailable(error)
+            } else {
+                DialFailure::Failed(error)
             });
         }
         Ok(connection)

@@ -75,9 +75,10 @@ impl Adapter for Amqp091Broker {
     }
 
     fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
-        match sink.reply.is_some() || sink.reply_queue.is_some() {
-            true => Exchange::Request,
-            false => Exchange::Either,
+        if sink.reply.is_some() || sink.reply_queue.is_some() {
+            Exchange::Request
+        } else {
+            Exchange::Either
         }
     }
 
@@ -150,9 +151,10 @@ impl Adapter for Amqp091Broker {
             ack_only: sink.reply == Some(ReplyMode::None),
             // A routing key without a binding may never get one, and retrying the message would
             // stall the source.
-            unroutable: match exchange.is_empty() {
-                true => Unroutable::Retry,
-                false => Unroutable::DeadLetter,
+            unroutable: if exchange.is_empty() {
+                Unroutable::Retry
+            } else {
+                Unroutable::DeadLetter
             },
             namespace: Some(exchange.into()),
             losses,
@@ -174,9 +176,10 @@ impl Adapter for Amqp091Broker {
                 && binding.arguments.is_empty()
         });
         Some(Subscriptions {
-            filters: match exchange.is_empty() {
-                true => vec![queue.to_owned()],
-                false => binding_keys(bindings),
+            filters: if exchange.is_empty() {
+                vec![queue.to_owned()]
+            } else {
+                binding_keys(bindings)
             },
             may_have_other_bindings: !exchange.is_empty(),
         })

@@ -31,9 +31,10 @@ pub(super) struct InvalidPattern;
 
 impl AddressPattern {
     fn matches_address(&self, address: &str) -> bool {
-        match self.is_prefix {
-            true => strip_slash(address).starts_with(&*self.address),
-            false => *strip_slash(address) == *self.address,
+        if self.is_prefix {
+            strip_slash(address).starts_with(&*self.address)
+        } else {
+            *strip_slash(address) == *self.address
         }
     }
 }
@@ -61,9 +62,10 @@ impl Pattern for AddressPattern {
     }
 
     fn is_literal(value: &str, before: &str, _after: &str) -> bool {
-        match before.contains(TOPIC) {
-            true => !value.contains(['.', '*', '#']),
-            false => !value.contains(['/', '*', ' ']),
+        if before.contains(TOPIC) {
+            !value.contains(['.', '*', '#'])
+        } else {
+            !value.contains(['/', '*', ' '])
         }
     }
 
@@ -77,10 +79,9 @@ impl Pattern for AddressPattern {
 
     fn widen(text: &str) -> String {
         let (address, topic) = text.split_once(TOPIC).unwrap_or((text, "#"));
-        let words = topic.split('.').map(|word| match word.contains(UNKNOWN) {
-            true => "*",
-            false => word,
-        });
+        let words = topic
+            .split('.')
+            .map(|word| if word.contains(UNKNOWN) { "*" } else { word });
         let topic = Vec::from_iter(words).join(".");
         match address.split_once(UNKNOWN) {
             Some((start, _)) => format!("{start}*{TOPIC}{topic}"),

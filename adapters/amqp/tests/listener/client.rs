@@ -390,9 +390,10 @@ impl Client {
             });
             match next.await {
                 Some((Performative::Transfer(frame), part)) => {
-                    let payload = match part.is_empty() {
-                        true => Bytes::new(),
-                        false => Bytes::copy_from_slice(payload(&Message::decode(&part).unwrap())),
+                    let payload = if part.is_empty() {
+                        Bytes::new()
+                    } else {
+                        Bytes::copy_from_slice(payload(&Message::decode(&part).unwrap()))
                     };
                     transfers.push((frame.delivery_tag.unwrap(), frame.resume, payload));
                 }

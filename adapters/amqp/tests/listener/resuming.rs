@@ -407,12 +407,11 @@ async fn released_messages_are_redelivered() {
             let (id, message) = client.receive().await;
             let number = payload(&message)[0];
             // The client starts to accept once it has returned as many as the limit allows.
-            let state = match seen.len() < MESSAGES_AT_LIMIT {
-                true => DeliveryState::Released,
-                false => {
-                    assert!(accepted.insert(number), "duplicate delivery");
-                    DeliveryState::Accepted
-                }
+            let state = if seen.len() < MESSAGES_AT_LIMIT {
+                DeliveryState::Released
+            } else {
+                assert!(accepted.insert(number), "duplicate delivery");
+                DeliveryState::Accepted
             };
             seen.insert(number);
             client.settle(id, state).await;

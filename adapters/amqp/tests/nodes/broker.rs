@@ -119,9 +119,10 @@ impl Peer {
 
     pub(crate) async fn accept(&mut self, link: LinkId, attach: &Attach) {
         let source = attach.source.clone().unwrap_or_default();
-        let address = match source.dynamic {
-            true => Some("made/for-answers".into()),
-            false => source.address,
+        let address = if source.dynamic {
+            Some("made/for-answers".into())
+        } else {
+            source.address
         };
         self.machine.accept(
             link,

@@ -31,16 +31,18 @@ async fn first_message_decides_whether_the_full_credit_is_granted() {
             Harness::attach_source(route_table, source(Pattern::Push)).await;
         peer.event().await;
         assert_eq!(peer.machine.credit(link), 1);
-        let first = match is_locked {
-            true => locked_message(),
-            false => message("a", "1"),
+        let first = if is_locked {
+            locked_message()
+        } else {
+            message("a", "1")
         };
         peer.send(link, &first).await;
         let headers = probe.next().await.headers;
         assert!(!headers.iter().any(|(name, _)| name.contains("locked")));
-        match is_locked {
-            true => assert!(timeout(LOCK / 15, peer.event()).await.is_err()),
-            false => drop(peer.event().await),
+        if is_locked {
+            assert!(timeout(LOCK / 15, peer.event()).await.is_err());
+        } else {
+            drop(peer.event().await);
         }
         assert_eq!(peer.machine.credit(link), credit);
     }

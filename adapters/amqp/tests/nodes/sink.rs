@@ -197,9 +197,10 @@ async fn throttling_and_missing_nodes_do_not_make_messages_poison() {
             let rejected = DeliveryState::Rejected(error.clone());
             peer.settle(link, &delivery, rejected).await;
             peer.next_delivery().await;
-            match round < 5 {
-                true => peer.machine.detach(link, error.clone()),
-                false => peer.machine.close(error.clone()),
+            if round < 5 {
+                peer.machine.detach(link, error.clone());
+            } else {
+                peer.machine.close(error.clone());
             }
             while peer.next().await.is_some() {}
         }
@@ -258,9 +259,10 @@ async fn close_by_the_gateway_does_not_make_messages_poison() {
     for round in 0..10 {
         let mut peer = accept_connection_and_link(&broker).await;
         assert_delivered(&mut peer, &["1"]).await;
-        match round < 5 {
-            true => harness.metrics.status.request_reconnect(),
-            false => peer.machine.output().extend_from_slice(&[0xff; 8]),
+        if round < 5 {
+            harness.metrics.status.request_reconnect();
+        } else {
+            peer.machine.output().extend_from_slice(&[0xff; 8]);
         }
         while peer.next().await.is_some() {}
     }

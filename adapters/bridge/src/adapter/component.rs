@@ -24,9 +24,10 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
     /// The gateway calls this repeatedly, until no component adds a route to
     /// [`ReloadPlan::recreated_routes`]. A restart adds all routes of the component.
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
-        match plan.is_unchanged() {
-            true => Reload::InPlace,
-            false => Reload::Restart,
+        if plan.is_unchanged() {
+            Reload::InPlace
+        } else {
+            Reload::Restart
         }
     }
 

@@ -284,9 +284,10 @@ impl AnyEnd {
     /// See [`Adapter::subscriptions`]. This must be the source that `caps` describes.
     #[must_use]
     pub fn subscriptions(&self, caps: &SourceCaps, sink: &Self) -> Option<Subscriptions> {
-        match self.adapter == sink.adapter {
-            true => self.adapter.0.2.subscriptions(self, caps, sink),
-            false => Some(Subscriptions::of(caps)),
+        if self.adapter == sink.adapter {
+            self.adapter.0.2.subscriptions(self, caps, sink)
+        } else {
+            Some(Subscriptions::of(caps))
         }
     }
 

@@ -229,9 +229,10 @@ impl ClientTarget<'_> {
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "./-_:".contains(symbol);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 

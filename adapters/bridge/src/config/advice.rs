@@ -163,9 +163,10 @@ fn variant_help(text: &str, variants: &[&str]) -> String {
 pub(super) fn missing(key: &str, schema: &Json) -> String {
     let choices = schema::choices(schema).into_iter();
     let choices: Vec<String> = choices.map(|(value, _)| value.to_string()).collect();
-    let help = match schema["x-type"] == "secret" {
-        true => format!("add `{key}_env` or `{key}_file`"),
-        false => format!("add `{key} = {}`", schema::example(schema)),
+    let help = if schema["x-type"] == "secret" {
+        format!("add `{key}_env` or `{key}_file`")
+    } else {
+        format!("add `{key} = {}`", schema::example(schema))
     };
     match choices.len() {
         0 | 1 => with_description(help, schema),

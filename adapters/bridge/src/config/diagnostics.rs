@@ -191,9 +191,12 @@ impl Diagnostic {
     }
 
     fn to_text(&self, colors: bool) -> String {
-        let paint = |style: &str, text: &str| match colors && !text.is_empty() {
-            true => format!("\x1b[{style}m{text}\x1b[0m"),
-            false => text.to_owned(),
+        let paint = |style: &str, text: &str| {
+            if colors && !text.is_empty() {
+                format!("\x1b[{style}m{text}\x1b[0m")
+            } else {
+                text.to_owned()
+            }
         };
         let label = match self.severity {
             Severity::Error => paint("1;31", &format!("error[{}]", self.code)),

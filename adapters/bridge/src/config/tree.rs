@@ -298,9 +298,10 @@ impl Table {
 
 /// Joins two dotted paths, either of which may be empty.
 pub(super) fn join(path: &str, key: &str) -> String {
-    match path.is_empty() || key.is_empty() {
-        true => format!("{path}{key}"),
-        false => format!("{path}.{key}"),
+    if path.is_empty() || key.is_empty() {
+        format!("{path}{key}")
+    } else {
+        format!("{path}.{key}")
     }
 }
 

@@ -211,9 +211,10 @@ impl OpenRequests {
         let service = engine.lock().requests.clone();
         let verdict = message.verdict.take();
         let span = message.span.take();
-        let cancelled = match message.envelope.redeliverable {
-            true => Outcome::Unavailable,
-            false => Outcome::Dropped(DropCause::Expired),
+        let cancelled = if message.envelope.redeliverable {
+            Outcome::Unavailable
+        } else {
+            Outcome::Dropped(DropCause::Expired)
         };
         let mut open = OpenRequest {
             engine,

@@ -369,9 +369,10 @@ impl SourceHandle {
             let envelope = Arc::make_mut(&mut envelope);
             let span = filter.start_span(envelope);
             let stored_by = self.options.replay.then(|| engine.id());
-            match applies {
-                true => (span, filter.apply(envelope, stored_by)),
-                false => (span, Ok(())),
+            if applies {
+                (span, filter.apply(envelope, stored_by))
+            } else {
+                (span, Ok(()))
             }
         }));
         let (span, verdict) = filtered.unwrap_or_else(|_panic| {

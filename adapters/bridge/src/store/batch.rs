@@ -92,9 +92,10 @@ impl Batch {
             .writes
             .iter()
             .any(|write| matches!(write, Write::Delete(_)));
-        match self.may_use_reserve && removes {
-            true => ALLOWED_GROWTH_BYTES,
-            false => 0,
+        if self.may_use_reserve && removes {
+            ALLOWED_GROWTH_BYTES
+        } else {
+            0
         }
     }
 

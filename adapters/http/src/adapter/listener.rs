@@ -79,9 +79,10 @@ impl Adapter for HttpListener {
     }
 
     fn source_exchange(source: &SourceConfig, _: &EndContext<'_, Self>) -> Exchange {
-        match source.reply {
-            true => Exchange::Request,
-            false => Exchange::Either,
+        if source.reply {
+            Exchange::Request
+        } else {
+            Exchange::Either
         }
     }
 
@@ -172,9 +173,10 @@ impl Component<HttpListener> for ListenerHandle {
         let keeps_transport = current.bind == next.bind
             && current.tls.is_some() == next.tls.is_some()
             && current.max_message_bytes == next.max_message_bytes;
-        match keeps_transport {
-            true => Reload::InPlace,
-            false => Reload::Restart,
+        if keeps_transport {
+            Reload::InPlace
+        } else {
+            Reload::Restart
         }
     }
 

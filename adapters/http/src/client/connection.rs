@@ -145,9 +145,10 @@ impl Client {
         }
         tokens.reject(&token);
         let renewed = tokens.token().await.map_err(HttpError::Connect)?;
-        match renewed.secret == token.secret {
-            true => Ok(response),
-            false => self.send_once(request, Some(&renewed), limit).await,
+        if renewed.secret == token.secret {
+            Ok(response)
+        } else {
+            self.send_once(request, Some(&renewed), limit).await
         }
     }
 
@@ -179,15 +180,14 @@ impl Client {
         let mut body = Vec::new();
         let read = timeout(limit.time, read_body(incoming, limit.bytes, &mut body));
         let body_result = read.await.ok().map(|result| result.map(drop));
-        let secrets = match head.status.is_success() && !limit.may_be_quoted {
-            true => RequestSecrets::default(),
-            false => {
-                if let Some(login) = self.http.proxy_authorization() {
-                    Arc::make_mut(&mut fields).insert(PROXY_AUTHORIZATION, login);
-                }
-                let query = target.query().unwrap_or(&self.server.query);
-                RequestSecrets::new(&self.server.path, query, &fields)
+        let secrets = if head.status.is_success() && !limit.may_be_quoted {
+            RequestSecrets::default()
+        } else {
+            if let Some(login) = self.http.proxy_authorization() {
+                Arc::make_mut(&mut fields).insert(PROXY_AUTHORIZATION, login);
             }
+            let query = target.query().unwrap_or(&self.server.query);
+            RequestSecrets::new(&self.server.path, query, &fields)
         };
         self.record(
             matches!(head.status.as_u16(), 502..=504)
@@ -204,9 +204,10 @@ impl Client {
     /// Sends `OPTIONS` to the broker's URL, to find out whether the server answers requests.
     pub(crate) async fn probe(&self) -> Result<StatusCode, Disconnect> {
         let Server { path, query, .. } = &*self.server;
-        let target = match query.is_empty() {
-            true => path.clone(),
-            false => format!("{path}?{query}"),
+        let target = if query.is_empty() {
+            path.clone()
+        } else {
+            format!("{path}?{query}")
         };
         let mut request = Request::new(Bytes::new());
         *request.method_mut() = Method::OPTIONS;

@@ -55,12 +55,11 @@ pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUr
         return None;
     }
     let location = fields.get(LOCATION)?.to_str().ok()?;
-    let target = match location.starts_with('/') {
-        true => location,
-        false => {
-            let (other, target) = split_url(location);
-            (URLS.parse(other).ok()? == *origin).then_some(target)?
-        }
+    let target = if location.starts_with('/') {
+        location
+    } else {
+        let (other, target) = split_url(location);
+        (URLS.parse(other).ok()? == *origin).then_some(target)?
     };
     let is_absolute_path = target.starts_with('/') && !target.starts_with("//");
     target.try_into().ok().filter(|_| is_absolute_path)

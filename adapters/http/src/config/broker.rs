@@ -293,9 +293,10 @@ impl SinkConfig {
         let resource = broker.url.first().map_or("", |url| split_url(url).1);
         let base = resource.split('?').next().unwrap_or_default();
         let path = self.path_and_query().map_or(base, |(path, _)| path);
-        let default = match self.is_elasticsearch() {
-            true => Some(BULK_ITEM),
-            false => path.ends_with("/_bulk").then_some(BULK_FAILURES),
+        let default = if self.is_elasticsearch() {
+            Some(BULK_ITEM)
+        } else {
+            path.ends_with("/_bulk").then_some(BULK_FAILURES)
         };
         let default = default.map(|results| format!("{results}{BULK_OUTCOME}"));
         self.outcome.clone().or(default)

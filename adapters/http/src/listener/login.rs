@@ -206,9 +206,10 @@ impl Connection {
         let permissions = Permissions::resolve(&settings.acl, &client).unwrap_or_default();
         if permissions.publish.allow.is_empty() {
             let may_log_in = settings.config.auth.iter().any(AuthMethod::uses_password);
-            return Err(match may_log_in && identity.principal().is_anonymous() {
-                true => LoginFailure::NoCredentials,
-                false => LoginFailure::NoPermission,
+            return Err(if may_log_in && identity.principal().is_anonymous() {
+                LoginFailure::NoCredentials
+            } else {
+                LoginFailure::NoPermission
             });
         }
         let slot = listener.open_session(identity.principal());

@@ -172,9 +172,10 @@ impl RouteSink {
                 }
                 break;
             }
-            let room = match is_sending {
-                true => self.outbox.room(max_requests - requests.len()),
-                false => 0,
+            let room = if is_sending {
+                self.outbox.room(max_requests - requests.len())
+            } else {
+                0
             };
             tokio::select! {
                 biased;

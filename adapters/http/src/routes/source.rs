@@ -98,9 +98,10 @@ impl RouteSource {
         let is_filtered = ack
             .as_ref()
             .is_some_and(|ack| ack.outcome == Outcome::Filtered);
-        match self.route.is_request {
-            true => (response::for_request(ack), is_filtered),
-            false => (response::for_message(ack), is_filtered),
+        if self.route.is_request {
+            (response::for_request(ack), is_filtered)
+        } else {
+            (response::for_message(ack), is_filtered)
         }
     }
 }

@@ -59,9 +59,10 @@ impl FromStr for Filter {
         }
         let levels = text.strip_suffix("/#").unwrap_or(text);
         let is_valid = |level: &str| level == "+" || !level.contains(['+', '#']);
-        match text == "#" || levels.split('/').all(is_valid) {
-            true => Ok(Self(text.into())),
-            false => Err(InvalidFilter::Wildcard),
+        if text == "#" || levels.split('/').all(is_valid) {
+            Ok(Self(text.into()))
+        } else {
+            Err(InvalidFilter::Wildcard)
         }
     }
 }
@@ -86,9 +87,12 @@ impl Pattern for Filter {
     }
 
     fn widen(text: &str) -> String {
-        let widen = |level| match str::contains(level, UNKNOWN) {
-            true => "+",
-            false => level,
+        let widen = |level| {
+            if str::contains(level, UNKNOWN) {
+                "+"
+            } else {
+                level
+            }
         };
         Vec::from_iter(text.split('/').map(widen)).join("/")
     }

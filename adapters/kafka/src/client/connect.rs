@@ -213,9 +213,10 @@ impl Broker {
     }
 
     async fn open(&self, url: &BrokerUrl, mut auth: AuthConfig) -> krafka::Result<Kafka> {
-        let address = match url.host.contains(':') {
-            true => format!("[{}]:{}", url.host, url.port),
-            false => format!("{}:{}", url.host, url.port),
+        let address = if url.host.contains(':') {
+            format!("[{}]:{}", url.host, url.port)
+        } else {
+            format!("{}:{}", url.host, url.port)
         };
         if url.tls {
             auth = auth.with_tls(self.tls());
@@ -273,15 +274,12 @@ impl Broker {
         match Box::pin(weida_net::dial(url, self.config.tls.as_ref(), &[])).await {
             Err(cause) => cause,
             Ok(_) if problem.kind == DisconnectKind::Unreachable => {
-                let reason = match url.tls {
-                    true => {
-                        "the broker closed the connection; its listener may need a login or \
+                let reason = if url.tls {
+                    "the broker closed the connection; its listener may need a login or \
                              another client certificate"
-                    }
-                    false => {
-                        "the broker closed the connection; its listener may need a login or \
+                } else {
+                    "the broker closed the connection; its listener may need a login or \
                               kafkas://"
-                    }
                 };
                 Disconnect::new(DisconnectKind::Handshake, reason).with_detail(error)
             }

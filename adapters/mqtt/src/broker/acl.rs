@@ -188,9 +188,10 @@ impl Permissions {
     /// Returns whether the client may receive a message on `topic`. Used for
     /// [`SubscribeAccess::Filtered`] subscriptions, and those made under earlier rules.
     pub(crate) fn may_deliver(&self, topic: &TopicName) -> bool {
-        match self.is_own_response_topic(topic) {
-            true => !self.rules.subscribe.denies(topic),
-            false => self.rules.subscribe.allows(topic),
+        if self.is_own_response_topic(topic) {
+            !self.rules.subscribe.denies(topic)
+        } else {
+            self.rules.subscribe.allows(topic)
         }
     }
 

@@ -430,9 +430,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 self.on_pingresp();
                 self.retirement.on_pingresp();
                 self.end_period();
-                match self.is_obsolete() {
-                    true => Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN)),
-                    false => Ok(()),
+                if self.is_obsolete() {
+                    Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN))
+                } else {
+                    Ok(())
                 }
             }
             ServerEvent::Disconnect(disconnect) => Err(CloseReason::from_disconnect(disconnect)),

@@ -78,9 +78,10 @@ impl Dialect {
 
     /// Returns the version of the packets. Apart from CONNECT, MQTT 3.1 has those of 3.1.1.
     pub(super) fn version(self) -> Version {
-        match self.version == VersionChoice::V5 {
-            true => Version::V5,
-            false => Version::V311,
+        if self.version == VersionChoice::V5 {
+            Version::V5
+        } else {
+            Version::V311
         }
     }
 

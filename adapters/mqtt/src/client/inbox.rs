@@ -129,9 +129,10 @@ impl Inbox {
     pub(super) fn pubrec(&mut self, packet_id: PacketId, pubrel_follows: bool) -> JournalToken {
         let accepted = pubrel_follows.then_some(Qos2State::Accepted(ReasonCode::Success));
         self.received.resolve(packet_id, accepted);
-        match pubrel_follows && !self.received.is_persisted(packet_id) {
-            true => self.received.persist(packet_id),
-            false => self.received.last_commit(),
+        if pubrel_follows && !self.received.is_persisted(packet_id) {
+            self.received.persist(packet_id)
+        } else {
+            self.received.last_commit()
         }
     }
 

@@ -338,10 +338,10 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let (accepted, trial) = result?;
         let accepted = accepted.map_err(|close_reason| {
             let negotiation = &mut self.history.negotiation;
-            match negotiation.failed(&candidates, dialect, &close_reason) {
-                true => Disconnect::new(close_reason.kind, close_reason.description)
-                    .with_retry(Retry::Now),
-                false => self.disconnect(&close_reason, url, false),
+            if negotiation.failed(&candidates, dialect, &close_reason) {
+                Disconnect::new(close_reason.kind, close_reason.description).with_retry(Retry::Now)
+            } else {
+                self.disconnect(&close_reason, url, false)
             }
         })?;
         if let Some(trial) = trial {

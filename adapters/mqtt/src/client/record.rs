@@ -105,9 +105,10 @@ impl OutboxStore {
         if !self.persister.is_durable() || (publish.qos == QoS::AtLeastOnce && !is_only_copy) {
             return None;
         }
-        let message = match is_only_copy {
-            true => Arc::new(Message::with_expiry(publish.clone(), now, expires_at)),
-            false => Arc::clone(&self.placeholder),
+        let message = if is_only_copy {
+            Arc::new(Message::with_expiry(publish.clone(), now, expires_at))
+        } else {
+            Arc::clone(&self.placeholder)
         };
         Some(self.write(message, publish.qos, seq, is_only_copy))
     }
@@ -120,10 +121,11 @@ impl OutboxStore {
         has_content: bool,
     ) -> StoredOutgoing {
         let mut copy = MessageCopy::new(message, qos);
-        let token = match has_content {
+        let token = if has_content {
             // The broker may acknowledge it before the write is committed.
-            true => self.persister.store_copy(&mut copy, seq, true),
-            false => self.persister.store_seq_only(&mut copy, seq),
+            self.persister.store_copy(&mut copy, seq, true)
+        } else {
+            self.persister.store_seq_only(&mut copy, seq)
         };
         if qos == QoS::ExactlyOnce {
             copy.commit = token;
@@ -149,9 +151,10 @@ impl OutboxStore {
         if !stored.has_content {
             self.delete(stored);
         }
-        let token = match stored.has_content {
-            true => self.persister.store_copy(&mut stored.copy, seq, true),
-            false => self.persister.store_seq_only(&mut stored.copy, seq),
+        let token = if stored.has_content {
+            self.persister.store_copy(&mut stored.copy, seq, true)
+        } else {
+            self.persister.store_seq_only(&mut stored.copy, seq)
         };
         if stored.copy.qos == QoS::ExactlyOnce {
             stored.copy.commit = token;

@@ -286,9 +286,10 @@ impl ClientSession {
         let suspect_outcome = is_suspect.then(|| {
             // With several messages in flight, the error may be the answer to any of them. They
             // are sent alone if this repeats.
-            match close_reason.is_uncertain() && self.outbox.on_wire() == 1 {
-                true => Outcome::Uncertain,
-                false => Outcome::Indeterminate,
+            if close_reason.is_uncertain() && self.outbox.on_wire() == 1 {
+                Outcome::Uncertain
+            } else {
+                Outcome::Indeterminate
             }
         });
         // A broker that stays overloaded must not use up the attempts of its oldest messages.

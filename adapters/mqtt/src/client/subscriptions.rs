@@ -136,9 +136,12 @@ impl BrokerSubscriber {
     ) -> Self {
         let count = subscriptions.entries.len();
         let covered_by = (0..count)
-            .map(|index| match granted.subscription_ids {
-                true => index,
-                false => widest_cover(&subscriptions.entries, index, |_| true),
+            .map(|index| {
+                if granted.subscription_ids {
+                    index
+                } else {
+                    widest_cover(&subscriptions.entries, index, |_| true)
+                }
             })
             .collect();
         // MQTT 3.1.1 cannot subscribe without getting the retained set.
@@ -306,9 +309,10 @@ impl BrokerSubscriber {
 
     fn queue_subscribe(&mut self, entries: &[usize]) {
         // A SUBSCRIBE has one identifier for all of its filters.
-        let packets = entries.chunks(match self.granted.subscription_ids {
-            true => 1,
-            false => MAX_FILTERS_PER_PACKET,
+        let packets = entries.chunks(if self.granted.subscription_ids {
+            1
+        } else {
+            MAX_FILTERS_PER_PACKET
         });
         self.backlog
             .extend(packets.map(|entries| Request::Subscribe(entries.to_vec())));
@@ -382,9 +386,10 @@ impl BrokerSubscriber {
             // No Local on a shared subscription is a protocol error. [MQTT-3.8.3-4]
             no_local: self.options.no_local && !shared,
             retain_as_published: true,
-            retain_handling: match self.wants_retained[index] {
-                true => RetainHandling::Send,
-                false => RetainHandling::SendIfNew,
+            retain_handling: if self.wants_retained[index] {
+                RetainHandling::Send
+            } else {
+                RetainHandling::SendIfNew
             },
         }
     }

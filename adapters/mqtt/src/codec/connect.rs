@@ -165,9 +165,10 @@ impl Connect {
     }
 
     pub(super) fn write(&self, sink: &mut dyn ByteSink) {
-        let (name, level) = match self.legacy {
-            true => ("MQIsdp", LEGACY_LEVEL),
-            false => ("MQTT", self.version.level()),
+        let (name, level) = if self.legacy {
+            ("MQIsdp", LEGACY_LEVEL)
+        } else {
+            ("MQTT", self.version.level())
         };
         sink.text(name.as_bytes());
         sink.u8(if self.bridge { level | BRIDGE } else { level });

@@ -32,10 +32,9 @@ impl Pattern for TopicFilter {
     }
 
     fn widen(text: &str) -> String {
-        let levels = text.split('/').map(|level| match level.contains(UNKNOWN) {
-            true => "+",
-            false => level,
-        });
+        let levels = text
+            .split('/')
+            .map(|level| if level.contains(UNKNOWN) { "+" } else { level });
         Vec::from_iter(levels).join("/")
     }
 

@@ -112,9 +112,10 @@ fn translate_wildcards(text: &str) -> Option<String> {
     for level in text.split('/') {
         // A dot is an ordinary character, unless it separates a wildcard.
         let tokens = level.split('.');
-        match tokens.clone().any(|token| wildcard(token).is_some()) {
-            true => levels.extend(tokens.map(|token| wildcard(token).unwrap_or(token))),
-            false => levels.push(level),
+        if tokens.clone().any(|token| wildcard(token).is_some()) {
+            levels.extend(tokens.map(|token| wildcard(token).unwrap_or(token)))
+        } else {
+            levels.push(level)
         }
     }
     let corrected = levels.join("/");

@@ -84,9 +84,10 @@ impl<'de> Deserialize<'de> for ProxyProtocol {
 
             fn visit_bool<E: de::Error>(self, is_on: bool) -> Result<Self::Value, E> {
                 let message = "with `$KEY = true`, any client could claim any address";
-                match is_on {
-                    true => Err(invalid("E005", message, HELP)),
-                    false => Ok(Vec::new()),
+                if is_on {
+                    Err(invalid("E005", message, HELP))
+                } else {
+                    Ok(Vec::new())
                 }
             }
 

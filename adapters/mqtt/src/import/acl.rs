@@ -164,9 +164,10 @@ impl Entry {
 
     /// Returns the part of the filter that Mosquitto lets a client publish to.
     fn writable(&self) -> Option<String> {
-        match self.filter.starts_with("$SYS") {
-            true => intersection(&self.filter, BRIDGE_STATE),
-            false => Some(self.filter.clone()),
+        if self.filter.starts_with("$SYS") {
+            intersection(&self.filter, BRIDGE_STATE)
+        } else {
+            Some(self.filter.clone())
         }
     }
 }

@@ -158,9 +158,10 @@ impl MosquittoConf {
 
     /// Returns the scope that has the security settings of `listener`.
     pub(super) const fn security<'a>(&'a self, listener: &'a Scope) -> &'a Scope {
-        match self.per_listener_settings {
-            true => listener,
-            false => &self.global,
+        if self.per_listener_settings {
+            listener
+        } else {
+            &self.global
         }
     }
 

@@ -52,9 +52,10 @@ impl MqttServer {
                 .listeners()
                 .iter()
                 .any(|handle| is_unchanged(handle, context));
-            sockets.push(match unchanged {
-                true => None,
-                false => Some(BoundSocket::new(&context.config, None)?),
+            sockets.push(if unchanged {
+                None
+            } else {
+                Some(BoundSocket::new(&context.config, None)?)
             });
         }
         Ok(PreparedConfig {

@@ -409,9 +409,10 @@ impl ClientConnection {
     pub fn complete(&mut self, packet_id: PacketId, known: bool) -> Packet {
         self.release(packet_id);
         let v5 = self.requested.version.is_v5();
-        let reason = match known || !v5 {
-            true => ReasonCode::Success,
-            false => ReasonCode::PacketIdentifierNotFound,
+        let reason = if known || !v5 {
+            ReasonCode::Success
+        } else {
+            ReasonCode::PacketIdentifierNotFound
         };
         Packet::PubComp(Ack::new(packet_id, reason))
     }
@@ -439,9 +440,10 @@ impl ClientConnection {
             matches!(self.phase, Phase::Connected(_)) && self.requested.version.is_v5();
         let is_normal = matches!(self.phase, Phase::Connected(_)) && reason == ReasonCode::Success;
         self.phase = Phase::Closing;
-        let reason = match reason.is_valid_in(PacketType::Disconnect, crate::codec::Role::Client) {
-            true => reason,
-            false => ReasonCode::UnspecifiedError,
+        let reason = if reason.is_valid_in(PacketType::Disconnect, crate::codec::Role::Client) {
+            reason
+        } else {
+            ReasonCode::UnspecifiedError
         };
         // A 3.1.1 DISCONNECT always means a normal close, so omit it on errors. [MQTT311 3.14]
         (has_reason_code || is_normal).then(|| Packet::Disconnect(Disconnect::new(reason)))

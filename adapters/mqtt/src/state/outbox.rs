@@ -172,9 +172,10 @@ impl<T> Outbox<T> {
         self.entries.push_back(Some(Entry {
             publish,
             // The message may have been sent before, so it is resent with DUP.
-            stage: match released {
-                true => Stage::Released,
-                false => Stage::Sent,
+            stage: if released {
+                Stage::Released
+            } else {
+                Stage::Sent
             },
             item,
             is_held: false,
@@ -242,9 +243,10 @@ impl<T> Outbox<T> {
     fn unhold_entry(&mut self, seq: u64) -> Option<&mut Entry<T>> {
         let index = self.index_of(seq)?;
         let entry = self.entries.get_mut(index)?.as_mut()?;
-        match index < self.next {
-            true => self.unheld.push_back(seq),
-            false => entry.is_held = false,
+        if index < self.next {
+            self.unheld.push_back(seq);
+        } else {
+            entry.is_held = false;
         }
         Some(entry)
     }

@@ -28,9 +28,10 @@ async fn duplicate_publish_is_delivered_once() {
             assert_eq!(client.pubrec().await, (id(7), ReasonCode::Success));
         }
         assert_eq!(client.release(id(7)).await, ReasonCode::Success);
-        let unknown = match v5 {
-            true => ReasonCode::PacketIdentifierNotFound,
-            false => ReasonCode::Success,
+        let unknown = if v5 {
+            ReasonCode::PacketIdentifierNotFound
+        } else {
+            ReasonCode::Success
         };
         assert_eq!(
             client.release(id(7)).await,

@@ -291,9 +291,10 @@ async fn sessions_drain_after_a_restart_on_a_full_disk() {
         let damage = Batch::new().put("Fdamaged", "damaged");
         disk.0.batch(damage).await.unwrap().await.unwrap();
         disk.set_full(true);
-        match is_killed {
-            true => server.kill().await,
-            false => drop(server.stop().await),
+        if is_killed {
+            server.kill().await;
+        } else {
+            drop(server.stop().await);
         }
 
         let server = TestServer::with_disk(persistent_config(), &disk).await;

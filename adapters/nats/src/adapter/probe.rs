@@ -213,16 +213,17 @@ impl ServerChecker {
     async fn check_sink_stream(&self, name: &str, route: &Route) -> Result<CheckResult, ApiError> {
         let published = published_subjects(route);
         let Some(stream) = self.stream_config(name).await? else {
-            let help = match published.iter().all(|subject| has_literal_prefix(subject)) {
-                true => format!(
+            let help = if published.iter().all(|subject| has_literal_prefix(subject)) {
+                format!(
                     "create it with {}, or correct `expect_stream`",
                     create_stream_command(name, &published)
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "a stream's subjects cannot start with a wildcard: set `subject = \
                      \"{name}.{{topic}}\"` in `to`, and run {}",
                     create_stream_command(name, &[format!("{name}.>")])
-                ),
+                )
             };
             return Ok(check_failure(
                 format!("stream `{name}` does not exist"),
@@ -258,17 +259,18 @@ impl ServerChecker {
             ));
         }
         let Some(stream) = self.stream_config(name).await? else {
-            return Ok(match declared.is_empty() {
-                true => check_failure(
+            return Ok(if declared.is_empty() {
+                check_failure(
                     format!("stream `{name}` does not exist"),
                     format!(
                         "create it with {}, or correct `stream`",
                         create_stream_command(name, &filters)
                     ),
-                ),
-                false => Ok(format!(
+                )
+            } else {
+                Ok(format!(
                     "stream `{name}` does not exist yet; the gateway will create it"
-                )),
+                ))
             });
         };
         if !declared.is_empty() && stream["subjects"] != json!(declared) {
@@ -296,14 +298,15 @@ impl ServerChecker {
         let is_managed = config.manages_consumer();
         let ensure = "set `provision = \"ensure\"` in `from`";
         let Some(found) = found else {
-            return Ok(match is_managed {
-                true => Ok(format!(
+            return Ok(if is_managed {
+                Ok(format!(
                     "{object} does not exist yet; the gateway will create it"
-                )),
-                false => check_failure(
+                ))
+            } else {
+                check_failure(
                     format!("{object} does not exist"),
                     format!("{ensure}, so that the gateway creates it"),
-                ),
+                )
             });
         };
         let Some(difference) = spec.difference(&found) else {
@@ -352,9 +355,10 @@ fn has_literal_prefix(subject: &str) -> bool {
 /// Returns the command that creates a stream for `subjects`.
 fn create_stream_command(name: &str, subjects: &[String]) -> String {
     let subjects =
-        match !subjects.is_empty() && subjects.iter().all(|subject| has_literal_prefix(subject)) {
-            true => subjects.join(","),
-            false => "SUBJECTS".to_owned(),
+        if !subjects.is_empty() && subjects.iter().all(|subject| has_literal_prefix(subject)) {
+            subjects.join(",")
+        } else {
+            "SUBJECTS".to_owned()
         };
     format!("`nats stream add {name} --subjects '{subjects}' --defaults`")
 }

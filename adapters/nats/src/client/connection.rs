@@ -165,9 +165,10 @@ impl Connection {
             }
             self.timed_ping = (self.ping(), Instant::now());
         }
-        let flushed = match self.write.is_empty() {
-            true => Poll::Pending,
-            false => self.poll_flush(cx),
+        let flushed = if self.write.is_empty() {
+            Poll::Pending
+        } else {
+            self.poll_flush(cx)
         };
         // Report received data before a write error, because it may contain the reason.
         let result = match self.poll_read(cx) {

@@ -158,14 +158,13 @@ impl ConnectionContext {
         &self,
         connection: &mut LibraryConnection,
     ) -> Result<(), Disconnect> {
-        let (limit, on_timeout) = match connection.server_info.has_inbox {
-            true => {
-                let sent = connection.client.send_echo().await;
-                sent.map_err(|_closed| reason::LOST)?;
-                (connection.client.response_timeout(), Err(reason::SILENT))
-            }
+        let (limit, on_timeout) = if connection.server_info.has_inbox {
+            let sent = connection.client.send_echo().await;
+            sent.map_err(|_closed| reason::LOST)?;
+            (connection.client.response_timeout(), Err(reason::SILENT))
+        } else {
             // Without an inbox, only errors can arrive.
-            false => (NO_ERROR_TIMEOUT, Ok(())),
+            (NO_ERROR_TIMEOUT, Ok(()))
         };
         let confirmed = timeout(limit, async {
             loop {

@@ -276,9 +276,10 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
             Disconnect::new(DisconnectKind::Unreachable, "invalid server address").broken()
         }
     };
-    match detail.is_empty() {
-        true => disconnect,
-        false => disconnect.with_detail(detail),
+    if detail.is_empty() {
+        disconnect
+    } else {
+        disconnect.with_detail(detail)
     }
 }
 

@@ -50,9 +50,10 @@ fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
             '"' if !escaped => {
                 let word = &inner[..index];
                 let rest = &inner[index + 1..];
-                let word = match word.contains('\\') {
-                    true => Cow::Owned(unescape(word)),
-                    false => Cow::Borrowed(word),
+                let word = if word.contains('\\') {
+                    Cow::Owned(unescape(word))
+                } else {
+                    Cow::Borrowed(word)
                 };
                 return Some((word, rest));
             }

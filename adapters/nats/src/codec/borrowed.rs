@@ -63,9 +63,10 @@ impl<'a> MessageRef<'a> {
             _ => return Err(Violation::UnknownOperation),
         };
         let total = number(words.next_back())?;
-        let header_bytes = match has_headers {
-            true => number(words.next_back())?,
-            false => 0,
+        let header_bytes = if has_headers {
+            number(words.next_back())?
+        } else {
+            0
         };
         let (Some(subject), Some(sid), reply, None) =
             (words.next(), words.next(), words.next(), words.next())

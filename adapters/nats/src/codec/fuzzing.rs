@@ -5,9 +5,12 @@ use super::{ControlOp, HeaderBlock, MessageRef};
 /// Parses `data` as a sequence of server operations. Checks that each ends with a line break and is
 /// incomplete without its last byte.
 pub fn nats_server_ops(mut data: &[u8]) {
-    let length = |src: &[u8]| match MessageRef::is_at_start_of(src) {
-        true => MessageRef::parse(src).map(|parsed| parsed.map(|(_, length)| length)),
-        false => ControlOp::parse(src).map(|parsed| parsed.map(|(_, length)| length)),
+    let length = |src: &[u8]| {
+        if MessageRef::is_at_start_of(src) {
+            MessageRef::parse(src).map(|parsed| parsed.map(|(_, length)| length))
+        } else {
+            ControlOp::parse(src).map(|parsed| parsed.map(|(_, length)| length))
+        }
     };
     while let Ok(Some(parsed)) = length(data) {
         let (op, rest) = data.split_at(parsed);

@@ -115,9 +115,10 @@ impl HeaderList {
     #[must_use]
     pub const fn wire_bytes(&self) -> usize {
         let text = self.status.len().saturating_add(self.lines.len());
-        match self.is_empty() {
-            true => 0,
-            false => text.saturating_add(FRAME_BYTES),
+        if self.is_empty() {
+            0
+        } else {
+            text.saturating_add(FRAME_BYTES)
         }
     }
 
@@ -206,9 +207,10 @@ fn split_line(bytes: &[u8]) -> Result<(&[u8], &[u8]), HeaderError> {
 fn status(text: &[u8]) -> Result<Option<Status>, HeaderError> {
     let text = std::str::from_utf8(text).map_err(|_| HeaderError::Version)?;
     let Some(text) = text.strip_prefix(' ') else {
-        return match text.is_empty() {
-            true => Ok(None),
-            false => Err(HeaderError::Version),
+        return if text.is_empty() {
+            Ok(None)
+        } else {
+            Err(HeaderError::Version)
         };
     };
     let text = text.trim();

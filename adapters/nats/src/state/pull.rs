@@ -154,14 +154,15 @@ impl PullTracker {
             ),
             409 if contains_ignore_case(text, "exceeded max") => {
                 // Other clients have used up the consumer's `max_waiting`.
-                match contains_ignore_case(text, "waiting") {
-                    true => StatusAction::Rebind(
+                if contains_ignore_case(text, "waiting") {
+                    StatusAction::Rebind(
                         "the consumer has too many waiting pull requests (max_waiting)",
-                    ),
-                    false => StatusAction::Fail(
+                    )
+                } else {
+                    StatusAction::Fail(
                         "the pull request exceeds the consumer's max_batch, max_bytes or \
                          max_expires",
-                    ),
+                    )
                 }
             }
             409 => StatusAction::Continue,

@@ -90,9 +90,10 @@ impl Recovery {
 
     /// Records a delivery. `is_new` is the result of [`PendingAcks::insert`].
     pub(crate) const fn on_message(&mut self, seq: u64, is_new: bool) {
-        match is_new && seq > self.max_missing_seq {
-            true => self.received_new_message = true,
-            false => self.quiet_intervals = 0,
+        if is_new && seq > self.max_missing_seq {
+            self.received_new_message = true;
+        } else {
+            self.quiet_intervals = 0;
         }
     }
 

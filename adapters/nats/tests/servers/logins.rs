@@ -92,9 +92,10 @@ async fn logins_work_for_jetstream() {
     for (rule, auth) in logins {
         let login = format!("authorization {{ {rule} }}");
         let server = Server::start_with(Version::Current, &login).await;
-        let options = match auth.starts_with("token") {
-            true => ConnectOptions::with_token("t0ken".to_owned()),
-            false => ConnectOptions::with_user_and_password("gw".to_owned(), "pw".to_owned()),
+        let options = if auth.starts_with("token") {
+            ConnectOptions::with_token("t0ken".to_owned())
+        } else {
+            ConnectOptions::with_user_and_password("gw".to_owned(), "pw".to_owned())
         };
         let client = TestClient(options.connect(server.url()).await.unwrap());
         client.create_stream("ORDERS", &["orders.>"]).await;

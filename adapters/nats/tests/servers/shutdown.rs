@@ -48,9 +48,10 @@ async fn shutdown_returns_messages_in_transit_immediately(version: Version) {
     ] {
         let source = stream_source("in", from.clone());
         let (fixture, probe) = Fixture::with_source(&broker, source);
-        let enough = match arrived.is_empty() {
-            true => 200,
-            false => (MESSAGES - arrived.len()) as u64,
+        let enough = if arrived.is_empty() {
+            200
+        } else {
+            (MESSAGES - arrived.len()) as u64
         };
         assert!(
             eventually(|| probe.seen() >= enough, TIMEOUT).await,

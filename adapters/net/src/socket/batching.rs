@@ -101,9 +101,10 @@ impl ReadBatching {
                 if keeps_rate && elapsed < BATCH_FOR {
                     return true;
                 }
-                self.measure_for = match keeps_rate {
-                    true => MIN_MEASURE_FOR.max(self.measure_for / 4),
-                    false => MAX_MEASURE_FOR.min(self.measure_for * 2),
+                self.measure_for = if keeps_rate {
+                    MIN_MEASURE_FOR.max(self.measure_for / 4)
+                } else {
+                    MAX_MEASURE_FOR.min(self.measure_for * 2)
                 };
                 Phase::Measuring
             }
@@ -136,9 +137,10 @@ mod tests {
         let mut messages = 0;
         let mut delays = 0;
         while now < end {
-            let (time, count) = match batching.should_wait(now) {
-                true => (TICK, window.min(rate / 1000)),
-                false => (Duration::from_secs(1) / rate, 1),
+            let (time, count) = if batching.should_wait(now) {
+                (TICK, window.min(rate / 1000))
+            } else {
+                (Duration::from_secs(1) / rate, 1)
             };
             record(&mut batching, count as usize);
             delays += u32::from(time == TICK);

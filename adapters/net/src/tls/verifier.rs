@@ -140,9 +140,10 @@ impl ServerCertVerifier for BrokerVerifier {
         let schemes = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = schemes.flat_map(|(_, algorithms)| algorithms.iter().copied());
         let signature = signed.signature();
-        match algorithms.any(|one| key.verify_signature(one, message, signature).is_ok()) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        if algorithms.any(|one| key.verify_signature(one, message, signature).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 

@@ -42,9 +42,10 @@ pub(crate) async fn upgrade<S: AsyncRead + AsyncWrite + Unpin>(
         std::io::Result::Ok(head)
     };
     let head = exchange.await.map_err(|error| {
-        match error.get_ref().is_some_and(|e| e.is::<rustls::Error>()) {
-            true => Disconnect::from_tls_error(&error),
-            false => NOT_WEBSOCKET.with_detail(error),
+        if error.get_ref().is_some_and(|e| e.is::<rustls::Error>()) {
+            Disconnect::from_tls_error(&error)
+        } else {
+            NOT_WEBSOCKET.with_detail(error)
         }
     })?;
     match Response::try_parse(&head) {

@@ -206,9 +206,12 @@ impl Client for PeerClient {
     fn subscriptions(&self) -> Vec<String> {
         let subscriptions = self.connection.subscriptions().into_iter();
         // The form of an ACL rule. An empty filter matches every topic.
-        let describe = |(path, filter): (String, String)| match filter.is_empty() {
-            true => path,
-            false => format!("{path} topic={filter}"),
+        let describe = |(path, filter): (String, String)| {
+            if filter.is_empty() {
+                path
+            } else {
+                format!("{path} topic={filter}")
+            }
         };
         subscriptions.map(describe).collect()
     }

@@ -63,9 +63,10 @@ impl Pattern for PathPattern {
     }
 
     fn covers(&self, path: &str) -> Coverage {
-        match self.matches(path) {
-            true => Coverage::All,
-            false => Coverage::None,
+        if self.matches(path) {
+            Coverage::All
+        } else {
+            Coverage::None
         }
     }
 }
@@ -232,9 +233,10 @@ impl ListenerAcl {
 
     /// Logs and counts an operation at a path that is not visible to the peer.
     pub(crate) fn record_hidden_path(&self, denied: &weida::DeniedAccess<'_>) {
-        let op = match denied.is_subscription {
-            true => RefusedOp::Subscribe,
-            false => RefusedOp::Publish,
+        let op = if denied.is_subscription {
+            RefusedOp::Subscribe
+        } else {
+            RefusedOp::Publish
         };
         let principal = Principal::of(denied.peer);
         self.record_denial(op, principal, Some(denied.address.to_string()), denied.path);

@@ -73,9 +73,10 @@ impl QueueChanges {
             let path = &sink.config.weida;
             let route = &WeidaRoute::new(&sink.spec, cx)?;
             // The two patterns interpret stored messages differently, so they never share a spool.
-            let (kind, prefix) = match sink.config.pattern() == SinkPattern::Subscriptions {
-                true => (QueueKind::Subscriptions, "subscriptions"),
-                false => (QueueKind::Shared, "queue"),
+            let (kind, prefix) = if sink.config.pattern() == SinkPattern::Subscriptions {
+                (QueueKind::Subscriptions, "subscriptions")
+            } else {
+                (QueueKind::Shared, "queue")
             };
             let config = queues.entry(RouteId::new(&format!("{prefix}:{path}")));
             let config = config.or_insert_with(|| QueueConfig {
@@ -280,12 +281,13 @@ async fn run(queue: &Queue, storage: &dyn QueueStorage, stop: CancellationToken)
     storage.set_orphaned(SpoolContents::default());
     queue.run(stop).await;
     let stats = queue.stats();
-    storage.set_orphaned(match queue.is_loaded() {
-        true => SpoolContents {
+    storage.set_orphaned(if queue.is_loaded() {
+        SpoolContents {
             range: 0..u64::MAX / 2,
             messages: stats.messages,
             bytes: stats.bytes,
-        },
-        false => storage.spool().recovered(),
+        }
+    } else {
+        storage.spool().recovered()
     });
 }

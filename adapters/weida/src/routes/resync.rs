@@ -110,9 +110,10 @@ pub(crate) async fn receive_requests(pusher: &Pusher, link: &LinkState, sink: Co
     let mut limiter = RequestLimiter::new();
     loop {
         let is_connected = *states.borrow_and_update() == ConnectionState::Connected;
-        let count = match is_connected && pusher.peers_have_capability() {
-            true => query(pusher, link, known).await,
-            false => None,
+        let count = if is_connected && pusher.peers_have_capability() {
+            query(pusher, link, known).await
+        } else {
+            None
         };
         match count {
             Some(count) if count > known => {

@@ -267,9 +267,10 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
         let Ok(socket) = socket_settings(spec) else {
             return 0;
         };
-        let peers = match socket.bind.is_empty() {
-            true => socket.connect.len(),
-            false => socket.options.max_peers,
+        let peers = if socket.bind.is_empty() {
+            socket.connect.len()
+        } else {
+            socket.options.max_peers
         };
         peer_bytes(&spec.instance().options, socket.max_message_bytes)
             .saturating_mul(peers as u64)

@@ -158,9 +158,12 @@ impl SocketMetrics {
                 .map(|scope| scope.counter(&shared::LISTENER_REFUSED))
                 .collect()
         };
-        let disconnects = |reason: &DisconnectReason| match is_listener {
-            true => labelled(&shared::LISTENER_CLOSED, "reason", reason.as_str()),
-            false => cx.status.disconnects(reason.as_str()),
+        let disconnects = |reason: &DisconnectReason| {
+            if is_listener {
+                labelled(&shared::LISTENER_CLOSED, "reason", reason.as_str())
+            } else {
+                cx.status.disconnects(reason.as_str())
+            }
         };
         let refused_peers =
             |reason: &RejectReason| labelled(&REFUSED_PEERS, "reason", reason.as_str());

@@ -15,9 +15,12 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     has_path: false,
     has_login: false,
     greeting: None,
-    broker_keys: |reads, _| match reads {
-        true => "pattern = \"sub\"\n",
-        false => "pattern = \"pub\"\n",
+    broker_keys: |reads, _| {
+        if reads {
+            "pattern = \"sub\"\n"
+        } else {
+            "pattern = \"pub\"\n"
+        }
     },
     source: EndSetup {
         keys: &[(Field::Topic, "topic")],

@@ -242,11 +242,10 @@ impl SocketCore {
             info.curve_key,
             info.user_id.as_deref(),
         )? {
-            match self.awaits_reconnect(owner) {
-                true => self.release_routing_id(owner),
-                false => {
-                    self.close_connection(owner, CloseAction::Close);
-                }
+            if self.awaits_reconnect(owner) {
+                self.release_routing_id(owner)
+            } else {
+                self.close_connection(owner, CloseAction::Close);
             }
         }
         if !is_configured {

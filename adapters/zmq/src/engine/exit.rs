@@ -44,9 +44,12 @@ pub(super) fn is_exit_thread() -> bool {
 pub(super) async fn moved() {
     let had_moved = is_exit_thread();
     // This needs no waker, because every task is polled once after it has moved.
-    poll_fn(|_| match is_exit_thread() && !had_moved {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
+    poll_fn(|_| {
+        if is_exit_thread() && !had_moved {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }

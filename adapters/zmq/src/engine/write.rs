@@ -109,9 +109,10 @@ impl<'a> Writer<'a> {
             return encoded.map_err(io::Error::other);
         }
         for (index, body) in frames.as_slice().iter().enumerate() {
-            let flags = match index + 1 == frames.len() {
-                true => FrameFlags::LAST,
-                false => FrameFlags::MORE,
+            let flags = if index + 1 == frames.len() {
+                FrameFlags::LAST
+            } else {
+                FrameFlags::MORE
             };
             encode_header(flags, body.len(), &mut self.buffer);
             if body.len() >= ZERO_COPY_BYTES {

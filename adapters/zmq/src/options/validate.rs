@@ -128,9 +128,10 @@ impl SocketOptions {
 }
 
 const fn require(option: &'static str, is_valid: bool, reason: &'static str) -> Result<(), Error> {
-    match is_valid {
-        true => Ok(()),
-        false => Err(Error::InvalidOption { option, reason }),
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Error::InvalidOption { option, reason })
     }
 }
 

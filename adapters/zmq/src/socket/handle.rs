@@ -129,9 +129,10 @@ impl SocketHandle {
     /// Locks the socket's state, or fails if the socket is closed.
     pub(crate) fn core_if_open(&self) -> Result<MutexGuard<'_, SocketCore>, Error> {
         let core = self.core();
-        match core.terminated {
-            true => Err(Error::Terminated),
-            false => Ok(core),
+        if core.terminated {
+            Err(Error::Terminated)
+        } else {
+            Ok(core)
         }
     }
 

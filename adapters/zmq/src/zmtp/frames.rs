@@ -35,9 +35,10 @@ impl Frames {
 
     /// Like `many`, but an empty vector produces `NONE`.
     pub(crate) fn exactly(frames: Vec<Bytes>) -> Self {
-        match frames.is_empty() {
-            true => Self::NONE,
-            false => Self::many(frames),
+        if frames.is_empty() {
+            Self::NONE
+        } else {
+            Self::many(frames)
         }
     }
 

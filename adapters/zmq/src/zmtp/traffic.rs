@@ -183,12 +183,13 @@ impl TrafficDecoder {
 
     const fn check_size(&self, got_bytes: u64) -> Result<(), Violation> {
         let max_bytes = self.limits.max_message_bytes;
-        match got_bytes > max_bytes {
-            true => Err(Violation::TooLarge {
+        if got_bytes > max_bytes {
+            Err(Violation::TooLarge {
                 got_bytes,
                 max_bytes,
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

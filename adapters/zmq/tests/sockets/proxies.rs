@@ -224,9 +224,10 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
         let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new()).unwrap();
         let front = XSubSocket::new(&context).unwrap();
         let back = XPubSocket::new(&context).unwrap();
-        match is_bound {
-            true => publisher.connect(front.bind(transport).unwrap()).unwrap(),
-            false => front.connect(publisher.bind(transport).unwrap()).unwrap(),
+        if is_bound {
+            publisher.connect(front.bind(transport).unwrap()).unwrap();
+        } else {
+            front.connect(publisher.bind(transport).unwrap()).unwrap();
         }
         let subscribers = back.bind("tcp://127.0.0.1:*").unwrap();
         let subscribe = |prefix: &str| {

@@ -97,9 +97,10 @@ pub(super) fn decode_op<O: FromLine>(
     let max_bytes = O::max_line_bytes(src, limits);
     let Some(end) = memchr::memchr(b'\n', src) else {
         // Allow one extra byte for the carriage return.
-        return match src.len() > max_bytes.saturating_add(1) {
-            true => Err(Violation::LineTooLong { max_bytes }),
-            false => Ok(Decoded::NeedMore(1)),
+        return if src.len() > max_bytes.saturating_add(1) {
+            Err(Violation::LineTooLong { max_bytes })
+        } else {
+            Ok(Decoded::NeedMore(1))
         };
     };
     let line = src.get(..end).unwrap_or_default();

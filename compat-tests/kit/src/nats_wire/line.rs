@@ -20,9 +20,10 @@ impl Json {
     pub fn new(text: impl Into<Bytes>) -> Result<Self, Violation> {
         let text = text.into();
         let is_object = text.first() == Some(&b'{') && text.last() == Some(&b'}');
-        match is_object && !text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
-            true => Ok(Self(text)),
-            false => Err(Violation::Arguments),
+        if is_object && !text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
+            Ok(Self(text))
+        } else {
+            Err(Violation::Arguments)
         }
     }
 
@@ -60,9 +61,10 @@ impl<'a> Line<'a> {
 
     /// Returns `op` if the line has no arguments.
     pub(super) fn without_arguments<T>(&self, op: T) -> Result<T, Violation> {
-        match self.rest.iter().all(|byte| is_blank(*byte)) {
-            true => Ok(op),
-            false => Err(Violation::Arguments),
+        if self.rest.iter().all(|byte| is_blank(*byte)) {
+            Ok(op)
+        } else {
+            Err(Violation::Arguments)
         }
     }
 
@@ -94,9 +96,10 @@ const fn is_blank(byte: u8) -> bool {
 
 /// Checks a subject, queue group or subscription ID.
 pub(super) fn token(word: &str) -> Result<String, Violation> {
-    match word.bytes().any(|byte| byte.is_ascii_control()) {
-        true => Err(Violation::InvalidToken),
-        false => Ok(word.to_owned()),
+    if word.bytes().any(|byte| byte.is_ascii_control()) {
+        Err(Violation::InvalidToken)
+    } else {
+        Ok(word.to_owned())
     }
 }
 
@@ -125,12 +128,13 @@ impl BodyLengths {
     pub(super) fn with_headers(headers: &str, total: &str) -> Result<Self, Violation> {
         let header_bytes = number(headers)?;
         let total_bytes = number(total)?;
-        match header_bytes <= total_bytes {
-            true => Ok(Self {
+        if header_bytes <= total_bytes {
+            Ok(Self {
                 header_bytes: Some(header_bytes),
                 total_bytes,
-            }),
-            false => Err(Violation::HeaderPastEnd),
+            })
+        } else {
+            Err(Violation::HeaderPastEnd)
         }
     }
 }

@@ -44,9 +44,10 @@ impl FromLine for ServerOp {
         let info = start
             .get(..4)
             .is_some_and(|verb| verb.eq_ignore_ascii_case(b"INFO"));
-        match info {
-            true => limits.max_info_bytes,
-            false => limits.max_line_bytes,
+        if info {
+            limits.max_info_bytes
+        } else {
+            limits.max_line_bytes
         }
     }
 

@@ -80,9 +80,10 @@ pub(super) fn assess(samples: &[Sample]) -> (String, TestResult) {
             grown.push(format!("{name}: grew from {early:.1} to {late:.1}"));
         }
     }
-    match grown.is_empty() {
-        true => (table, Ok(())),
-        false => (table, Err(grown.join("\n").into())),
+    if grown.is_empty() {
+        (table, Ok(()))
+    } else {
+        (table, Err(grown.join("\n").into()))
     }
 }
 

@@ -26,9 +26,10 @@ async fn address(options: &Connect, tasks: &mut JoinSet<()>) -> (String, u16, ru
         Some(ca) => tls_tunnel(ca, listener.port, tasks).await,
         None => listener.port,
     };
-    match listener.websocket {
-        false => ("127.0.0.1".to_owned(), port, Transport::Tcp),
-        true => (format!("ws://127.0.0.1:{port}/mqtt"), port, Transport::Ws),
+    if listener.websocket {
+        (format!("ws://127.0.0.1:{port}/mqtt"), port, Transport::Ws)
+    } else {
+        ("127.0.0.1".to_owned(), port, Transport::Tcp)
     }
 }
 

@@ -60,9 +60,10 @@ async fn count_duplicates(client: &Client, queue: &str, messages: usize) -> usiz
 /// acknowledgements that the broker lost. Each kill happens while all three flows are active.
 #[tokio::test(flavor = "multi_thread")]
 async fn broker_and_gateway_kills_lose_nothing() {
-    let (messages, kills, crashes) = match is_long() {
-        true => (10_000, 5, 3),
-        false => (1500, 2, 1),
+    let (messages, kills, crashes) = if is_long() {
+        (10_000, 5, 3)
+    } else {
+        (1500, 2, 1)
     };
     let mut harness = Harness::start().await;
     let mut gateway = harness.gateway(RATE_LIMIT).await;

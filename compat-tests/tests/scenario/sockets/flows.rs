@@ -92,12 +92,13 @@ async fn set_up(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool
         description["subscribe"] = json!([prefix]);
     }
     let table = if binds {
-        let (auth, principal) = match curve {
-            true => (
+        let (auth, principal) = if curve {
+            (
                 "curve = { secret_key_file = \"server_secret\" }",
                 format!("curve-key:{}", keys.text("client")),
-            ),
-            false => ("auth = [\"anonymous\"]", "anonymous".to_owned()),
+            )
+        } else {
+            ("auth = [\"anonymous\"]", "anonymous".to_owned())
         };
         format!(
             r#"
@@ -130,12 +131,13 @@ subscribe = ["{prefix}"]
     }
     description["bind"] = json!(["tcp://127.0.0.1:*"]);
     let socket = LibzmqSocket::open(&description).await;
-    let security = match curve {
-        true => format!(
+    let security = if curve {
+        format!(
             "curve = {{ secret_key_file = \"client_secret\", server_key = {:?} }}",
             keys.text("server")
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     let table = format!(
         "[[broker]]\nname = \"socket\"\nprotocol = \"zmq\"\nurl = \"{}\"\n\

@@ -174,9 +174,10 @@ impl Jwks {
         let endpoint = JsonEndpoint::new(&metadata.jwks_uri, config.ca_file.as_ref());
         let endpoint = endpoint.or(Err(FetchError::Metadata))?;
         let is_local = endpoint.server.is_loopback() && self.endpoint.server.is_loopback();
-        match endpoint.server.tls || is_local {
-            true => Ok(endpoint),
-            false => Err(FetchError::Unencrypted),
+        if endpoint.server.tls || is_local {
+            Ok(endpoint)
+        } else {
+            Err(FetchError::Unencrypted)
         }
     }
 }

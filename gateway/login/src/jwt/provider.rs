@@ -9,10 +9,13 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: |algorithm, key| match algorithm.family() == key.family() {
-        true => Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
-        // Otherwise a public key could be used as an HMAC secret (RFC 8725 §2.1).
-        false => Err(ErrorKind::InvalidAlgorithm.into()),
+    verifier_factory: |algorithm, key| {
+        if algorithm.family() == key.family() {
+            Ok(Box::new(RingVerifier(*algorithm, key.clone())))
+        } else {
+            // Otherwise a public key could be used as an HMAC secret (RFC 8725 §2.1).
+            Err(ErrorKind::InvalidAlgorithm.into())
+        }
     },
     key_utils: KeyUtils::new_unimplemented(),
 };

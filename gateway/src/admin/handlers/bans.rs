@@ -131,9 +131,10 @@ fn parse(clients: &str) -> Result<ClientSelector, Problem> {
 
 /// Returns the bans once they have been read from the store.
 fn loaded(state: &GatewayState) -> Result<&BanList, Problem> {
-    match state.is_started() {
-        true => Ok(state.bans()),
-        false => Err(Problem::busy("the gateway is starting, or is a standby")),
+    if state.is_started() {
+        Ok(state.bans())
+    } else {
+        Err(Problem::busy("the gateway is starting, or is a standby"))
     }
 }
 

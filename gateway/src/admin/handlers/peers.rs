@@ -36,9 +36,10 @@ pub(crate) struct PeerInfo {
 
 impl PeerInfo {
     fn add(&mut self, connection: &PeerConnection) {
-        match connection.is_outgoing {
-            true => self.dialed += 1,
-            false => self.accepted += 1,
+        if connection.is_outgoing {
+            self.dialed += 1;
+        } else {
+            self.accepted += 1;
         }
         self.subscriptions += connection.subscriptions as u64;
         self.for_seconds = self.for_seconds.max(connection.age.as_secs());

@@ -63,9 +63,10 @@ pub(in crate::admin) async fn readyz(
         .filter_map(|(_, problem)| problem.clone())
         .collect();
     let ready = reasons.is_empty();
-    let code = match ready {
-        true => StatusCode::OK,
-        false => StatusCode::SERVICE_UNAVAILABLE,
+    let code = if ready {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
     };
     let results = checks.iter().map(|(name, problem)| {
         let status = problem.as_deref().unwrap_or("ok");

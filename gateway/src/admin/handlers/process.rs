@@ -270,11 +270,10 @@ pub(in crate::admin) async fn drain(
     Extension(caller): Extension<Caller>,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
-    let drain: DrainRequest = match body.is_empty() {
-        true => DrainRequest::default(),
-        false => {
-            serde_json::from_slice(&body).map_err(|error| Problem::malformed(error.to_string()))?
-        }
+    let drain: DrainRequest = if body.is_empty() {
+        DrainRequest::default()
+    } else {
+        serde_json::from_slice(&body).map_err(|error| Problem::malformed(error.to_string()))?
     };
     let timeout = drain.timeout.as_deref().map(parse_duration).transpose()?;
     state
@@ -315,11 +314,12 @@ pub(in crate::admin) async fn retirement(
 fn parse_duration(text: &str) -> Result<Duration, Problem> {
     let parsed = humantime::parse_duration(text);
     let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;
-    match parsed <= LOG_TTL.0 {
-        true => Ok(parsed),
-        false => Err(Problem::malformed(format!(
+    if parsed <= LOG_TTL.0 {
+        Ok(parsed)
+    } else {
+        Err(Problem::malformed(format!(
             "{text:?} exceeds the maximum of one day"
-        ))),
+        )))
     }
 }
 

@@ -159,9 +159,10 @@ impl RouteView {
         let dead_letters = route.dead_letters();
         let histogram = route.engine().latency();
         let latency = |fraction| quantile(&histogram, fraction);
-        let delivery = match route.engine().is_source_volatile() {
-            true => weida_bridge::DeliveryClass::AtMostOnce,
-            false => route.config().route.delivery,
+        let delivery = if route.engine().is_source_volatile() {
+            weida_bridge::DeliveryClass::AtMostOnce
+        } else {
+            route.config().route.delivery
         };
         Self {
             delivery: delivery.to_string(),

@@ -199,9 +199,10 @@ pub(super) fn explain_wait(record: &mut TapRecord, route: &RouteHandle) {
         TapOutcome::Waiting | TapOutcome::NotAdmitted | TapOutcome::Spooled
     );
     if waits && record.reason.is_none() {
-        record.reason = match route.engine().is_paused() {
-            true => Some("the route is paused".to_owned()),
-            false => route.state(Instant::now()).1.map(Into::into),
+        record.reason = if route.engine().is_paused() {
+            Some("the route is paused".to_owned())
+        } else {
+            route.state(Instant::now()).1.map(Into::into)
         };
     }
 }

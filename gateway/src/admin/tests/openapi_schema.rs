@@ -206,9 +206,10 @@ async fn responses_match_the_openapi_description() {
             // Use a new state for each operation, because some delete what others list.
             let folder = tempfile::tempdir().unwrap();
             let state = populated_state(folder.path()).await;
-            let _topology = match path.contains("spools") || path.ends_with("retire") {
-                true => Some(add_orphaned_spool(&state).await),
-                false => None,
+            let _topology = if path.contains("spools") || path.ends_with("retire") {
+                Some(add_orphaned_spool(&state).await)
+            } else {
+                None
             };
             let queue: Arc<dyn QueueControl> = Arc::new(EmptyQueue);
             state.queues().set(vec![Arc::downgrade(&queue)]);

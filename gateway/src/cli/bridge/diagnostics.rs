@@ -37,9 +37,10 @@ pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
 
 /// Formats advice that may name the keys of a configuration file.
 pub(super) fn help_line(help: &str) -> String {
-    match help.contains(" = ") {
-        true => format!("  help, in terms of a configuration file: {help}"),
-        false => format!("  help: {help}"),
+    if help.contains(" = ") {
+        format!("  help, in terms of a configuration file: {help}")
+    } else {
+        format!("  help: {help}")
     }
 }
 

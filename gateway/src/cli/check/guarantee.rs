@@ -24,10 +24,10 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
     // `is_temporary` is false for a temporary queue without a binding, but the broker deletes that
     // queue too. So also check the source's declared losses.
     let mut losses = spec.source.losses.iter();
-    let caveat = match spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue")
-    {
-        true => ", but messages published while the gateway is disconnected are missed",
-        false => "",
+    let caveat = if spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
+        ", but messages published while the gateway is disconnected are missed"
+    } else {
+        ""
     };
     let mut losses = spec.route.losses.iter();
     let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));

@@ -169,9 +169,10 @@ fn packet_id() -> Result<PacketId, Error> {
 }
 
 fn check(packet: &'static str, reason: ReasonCode) -> Result<(), Error> {
-    match reason.is_error() {
-        true => Err(Error::Rejected(packet, reason)),
-        false => Ok(()),
+    if reason.is_error() {
+        Err(Error::Rejected(packet, reason))
+    } else {
+        Ok(())
     }
 }
 

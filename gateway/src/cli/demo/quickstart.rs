@@ -246,12 +246,11 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
             return OK;
         }
         let addresses = Addresses::new(&started, path, arguments.nats);
-        let code = match arguments.demo {
-            true => {
-                let demo = Box::pin(run_demo(&started, &addresses, arguments));
-                ended.run_until_cancelled(demo).await.unwrap_or(OK)
-            }
-            false => print_instructions(&addresses, None, arguments),
+        let code = if arguments.demo {
+            let demo = Box::pin(run_demo(&started, &addresses, arguments));
+            ended.run_until_cancelled(demo).await.unwrap_or(OK)
+        } else {
+            print_instructions(&addresses, None, arguments)
         };
         if code != OK {
             stop.cancel();

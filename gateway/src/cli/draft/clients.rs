@@ -84,9 +84,10 @@ fn example_topic(syntax: &TopicSyntax, filter: &str) -> String {
         wildcard if wildcard == rest => "temp",
         _ => level,
     };
-    let levels = match filter.is_empty() || Some(filter) == rest {
-        true => vec!["plant", "7", "temp"],
-        false => syntax.split(filter).map(example).collect(),
+    let levels = if filter.is_empty() || Some(filter) == rest {
+        vec!["plant", "7", "temp"]
+    } else {
+        syntax.split(filter).map(example).collect()
     };
     levels.join(&syntax.separator().to_string())
 }

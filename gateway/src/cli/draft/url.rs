@@ -54,9 +54,10 @@ impl BrokerUrl {
     /// Parses the URL of a broker that routes can read from.
     pub(in crate::cli) fn parse(text: &str) -> Result<(Self, Login), UrlError> {
         let (url, login) = Self::parse_destination(text)?;
-        match url.setup.is_destination_only() {
-            true => Err(UrlError::DestinationOnly(url.setup.product)),
-            false => Ok((url, login)),
+        if url.setup.is_destination_only() {
+            Err(UrlError::DestinationOnly(url.setup.product))
+        } else {
+            Ok((url, login))
         }
     }
 
@@ -156,9 +157,10 @@ impl BrokerUrl {
 
     /// Returns the URL as it is written in a configuration.
     pub(in crate::cli) fn written(&self) -> String {
-        let mut text = match self.host.contains(':') {
-            true => format!("{}://[{}]", self.scheme.written, self.host),
-            false => format!("{}://{}", self.scheme.written, self.host),
+        let mut text = if self.host.contains(':') {
+            format!("{}://[{}]", self.scheme.written, self.host)
+        } else {
+            format!("{}://{}", self.scheme.written, self.host)
         };
         if self.scheme.port != Some(self.port) {
             text += &format!(":{}", self.port);

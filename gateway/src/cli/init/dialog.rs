@@ -179,9 +179,10 @@ impl<'a> Dialog<'a> {
             let is_default = from == default_selection(&setup.source, brokers.len() == 1);
             let mut draft = generated.draft.clone();
             draft.add_route(brokers[source].source(from), brokers[sink].sink(to));
-            match self.review(generated, &draft, is_default)? {
-                true => generated.draft = draft,
-                false => generated.selectors[source] = None,
+            if self.review(generated, &draft, is_default)? {
+                generated.draft = draft;
+            } else {
+                generated.selectors[source] = None;
             }
             if !generated.draft.routes.is_empty() && !confirm("Add another route?", false)? {
                 return Ok(());
@@ -335,9 +336,10 @@ fn confirm(question: &str, default: bool) -> Result<bool, u8> {
 fn ask_for_password(user: &str) -> Result<Zeroizing<String>, u8> {
     let question = format!("Password for {user}");
     loop {
-        let password = Zeroizing::new(match std::io::stdin().is_terminal() {
-            true => rpassword::prompt_password(format!("{question}: ")).map_err(|_| no_input())?,
-            false => read_line(&question)?,
+        let password = Zeroizing::new(if std::io::stdin().is_terminal() {
+            rpassword::prompt_password(format!("{question}: ")).map_err(|_| no_input())?
+        } else {
+            read_line(&question)?
         });
         if !password.is_empty() {
             return Ok(password);

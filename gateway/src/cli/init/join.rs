@@ -194,9 +194,10 @@ pub(super) fn add_clients(
             None => Ok(None),
         };
     };
-    let port = match generated.draft.brokers.is_empty() {
-        true => BrokerUrl::at(&adapter, "localhost", None).map(|url| url.port),
-        false => (generated.container.is_some() && !arguments.weida_only).then_some(listener.port),
+    let port = if generated.draft.brokers.is_empty() {
+        BrokerUrl::at(&adapter, "localhost", None).map(|url| url.port)
+    } else {
+        (generated.container.is_some() && !arguments.weida_only).then_some(listener.port)
     };
     let default = port.map(|port| (Ipv4Addr::LOCALHOST, port).into());
     let Some(address) = arguments.serve.or(default) else {
@@ -293,13 +294,15 @@ fn record_anonymous_access_warning(
     kind: &str,
     has_broker_access: bool,
 ) -> String {
-    let access = match has_broker_access {
-        true => "can subscribe and publish on your brokers with the gateway's permissions",
-        false => "can subscribe and publish on the gateway",
+    let access = if has_broker_access {
+        "can subscribe and publish on your brokers with the gateway's permissions"
+    } else {
+        "can subscribe and publish on the gateway"
     };
-    let clients = match address.ip().is_loopback() {
-        true => "anyone on this machine",
-        false => "anyone who can reach this machine",
+    let clients = if address.ip().is_loopback() {
+        "anyone on this machine"
+    } else {
+        "anyone who can reach this machine"
     };
     let network = generated.container_network();
     let containers = network.map(|network| format!(" and any container on network {network}"));

@@ -21,9 +21,10 @@ pub(super) fn print(generated: &GeneratedConfig, code: u8) {
             "{warnings}\nto restrict access, edit each [[acl]] in {file}"
         ));
     }
-    let gateway = match generated.path == Path::new(DEFAULT_FILE) {
-        true => "weida-gateway".to_owned(),
-        false => format!("weida-gateway --config {}", shell_word(&file.to_string())),
+    let gateway = if generated.path == Path::new(DEFAULT_FILE) {
+        "weida-gateway".to_owned()
+    } else {
+        format!("weida-gateway --config {}", shell_word(&file.to_string()))
     };
     if code != OK {
         terminal::note(format!(
@@ -143,9 +144,10 @@ fn print_test(
         return;
     }
     sources.dedup();
-    let sources = match sources.is_empty() {
-        true => String::new(),
-        false => format!("\nThe clients come from {}.", sources.join(" and ")),
+    let sources = if sources.is_empty() {
+        String::new()
+    } else {
+        format!("\nThe clients come from {}.", sources.join(" and "))
     };
     terminal::note(format!(
         "\nTo test route {}, run each command in its own terminal.{sources}\n\n  {}",
@@ -159,9 +161,10 @@ fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> 
     let settings = &config.settings.identity;
     // Do not create a key in an existing directory: the directory may belong to the user who will
     // run the gateway, who must also own the key.
-    let identity = match settings.key_file.parent()?.exists() {
-        true => identity::load(settings),
-        false => identity::load_or_create(settings),
+    let identity = if settings.key_file.parent()?.exists() {
+        identity::load(settings)
+    } else {
+        identity::load_or_create(settings)
     };
     let fingerprint = identity.ok()?.fingerprint().ok()?;
     let address = reachable(generated.listeners.peers?);

@@ -458,9 +458,10 @@ fn parse_template(
     }
     let find_filter_mismatch = |template: &Template| {
         let check = |filter: &String| template.check_source(source.syntax, filter).err();
-        match source.filters.is_empty() {
-            true => check(&String::new()),
-            false => source.filters.iter().find_map(check),
+        if source.filters.is_empty() {
+            check(&String::new())
+        } else {
+            source.filters.iter().find_map(check)
         }
     };
     let without_wildcards = wildcard_corrections(text, [syntax, source.syntax]);

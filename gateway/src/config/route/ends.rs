@@ -45,9 +45,10 @@ pub(super) fn read(
                 example_reference(scope, name, end)
             )
         };
-        let (code, location, problem) = match route.has(key) {
-            true => ("E005", route.value(key), "must be a table"),
-            false => ("E009", route.key(key), "is missing"),
+        let (code, location, problem) = if route.has(key) {
+            ("E005", route.value(key), "must be a table")
+        } else {
+            ("E009", route.key(key), "is missing")
         };
         out.error(code, location, format!("`{key}` {problem}"), help);
         return None;
@@ -176,9 +177,10 @@ fn report_unknown(
     let known = roles.flat_map(|role| names(scope.root, role.as_str()));
     let known: Vec<String> = known.collect();
     let table = if key == "listener" { key } else { "broker" };
-    let add = match name.contains("://") {
-        true => format!("{ADD_BROKER_HELP}, and write its name here"),
-        false => format!("add a `[[{table}]]` with `name = {name:?}`"),
+    let add = if name.contains("://") {
+        format!("{ADD_BROKER_HELP}, and write its name here")
+    } else {
+        format!("add a `[[{table}]]` with `name = {name:?}`")
     };
     let broker = broker_with_url(scope, name);
     let similar = nearest(name, known.iter().map(String::as_str));

@@ -73,9 +73,10 @@ impl RouteDraft {
     /// Returns the reason why the route's messages cannot be spooled to disk, or `None` if they
     /// can.
     fn spool_obstacle(&self) -> Option<&'static str> {
-        match self.is_request {
-            true => Some("a requester does not wait for the spool"),
-            false => self.sink.spool.reason(),
+        if self.is_request {
+            Some("a requester does not wait for the spool")
+        } else {
+            self.sink.spool.reason()
         }
     }
 
@@ -104,9 +105,10 @@ impl RouteDraft {
     /// Returns `timeout` or its default. By default, a one-way message expires only with an
     /// explicit `delivery = "at-most-once"`.
     pub(super) fn timeout(&self) -> Option<Duration> {
-        let default = match self.source.unbounded_peer_latency || self.sink.unbounded_peer_latency {
-            true => self.is_request.then_some(30),
-            false => (self.is_request || self.accepts_loss()).then_some(10),
+        let default = if self.source.unbounded_peer_latency || self.sink.unbounded_peer_latency {
+            self.is_request.then_some(30)
+        } else {
+            (self.is_request || self.accepts_loss()).then_some(10)
         };
         let configured = self.options.timeout.map(|timeout| timeout.get());
         configured.or_else(|| default.map(Duration::from_secs))
@@ -400,9 +402,10 @@ impl RouteDraft {
         }
         let rate = self.options.rate_limit;
         if rate.is_some_and(|rate| rate.per_second.get() == 0) {
-            let key = match self.section.has("rate_limit.per_second") {
-                true => "rate_limit.burst",
-                false => "rate_limit",
+            let key = if self.section.has("rate_limit.per_second") {
+                "rate_limit.burst"
+            } else {
+                "rate_limit"
             };
             warn_unused_keys(&[key], "`per_second` sets no limit");
         }

@@ -293,9 +293,10 @@ impl RouteConfig {
             keeps_until_sent: !at_most_once || source_keeps_unacked && !self.accepts_loss,
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
-            max_in_flight: match route.is_request {
-                true => self.max_in_flight.min(self.max_pending_replies),
-                false => self.max_in_flight,
+            max_in_flight: if route.is_request {
+                self.max_in_flight.min(self.max_pending_replies)
+            } else {
+                self.max_in_flight
             },
             overflow: if must_block {
                 Overflow::Block

@@ -135,9 +135,10 @@ fn check(reader: &Reader, metrics: &StoreMetrics, sleep: impl Fn(std::time::Dura
     let checked = reader.verify(|_, _| {
         let continues = sleep(started.elapsed());
         started = Instant::now();
-        match continues {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if continues {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     });
     if let Err(error) = checked {

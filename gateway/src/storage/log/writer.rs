@@ -281,16 +281,18 @@ impl WriterThread {
     }
 
     fn size_limit(&self, batch: &Batch) -> u64 {
-        batch.size_limit(match batch.may_use_reserve() {
-            true => self.max_bytes.max(self.reserve_base),
-            false => self.max_bytes,
+        batch.size_limit(if batch.may_use_reserve() {
+            self.max_bytes.max(self.reserve_base)
+        } else {
+            self.max_bytes
         })
     }
 
     const fn min_free_bytes(&self, batch: &Batch) -> u64 {
-        match batch.may_use_reserve() {
-            true => self.config.min_free_disk / 2,
-            false => self.config.min_free_disk,
+        if batch.may_use_reserve() {
+            self.config.min_free_disk / 2
+        } else {
+            self.config.min_free_disk
         }
     }
 

@@ -96,9 +96,10 @@ pub(crate) fn tick(now: Instant) {
 fn apply(filter: &str) -> Result<(), OverrideError> {
     let filter = parse_log_filter(filter)?;
     let set_filter = SET_FILTER.get().ok_or(OverrideError::NotInitialized)?;
-    match set_filter(filter) {
-        true => Ok(()),
-        false => Err(OverrideError::NotInitialized),
+    if set_filter(filter) {
+        Ok(())
+    } else {
+        Err(OverrideError::NotInitialized)
     }
 }
 

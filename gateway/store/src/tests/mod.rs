@@ -131,15 +131,19 @@ fn behaves_like_an_ordered_map() {
             let keys = (0..=random.below(6) as u64).map(|n| crate::index::nth_key(&first, n));
             let keys: Vec<_> = keys.collect();
             let puts = random.below(3) > 0;
-            let batch = keys.iter().map(|key| match puts {
-                true => Write::Put(key, &value),
-                false => Write::Delete(key),
+            let batch = keys.iter().map(|key| {
+                if puts {
+                    Write::Put(key, &value)
+                } else {
+                    Write::Delete(key)
+                }
             });
             store.writer.append([batch]).unwrap();
             for key in keys {
-                match puts {
-                    true => model.insert(key.into(), value.clone()),
-                    false => model.remove(&*key),
+                if puts {
+                    model.insert(key.into(), value.clone());
+                } else {
+                    model.remove(&*key);
                 };
             }
             store.writer.maintain(false).unwrap();

@@ -66,16 +66,17 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
             }
             ClientOp::Subscribe { sid, .. } => inbox_id = sid,
             ClientOp::Publish(publish) => {
-                let body = match publish.subject.starts_with("$JS.API.") {
-                    true => Some(json!({ "config": { "discard": "old" } })),
-                    false => match script.on_message(&publish.payload) {
+                let body = if publish.subject.starts_with("$JS.API.") {
+                    Some(json!({ "config": { "discard": "old" } }))
+                } else {
+                    match script.on_message(&publish.payload) {
                         Answer::Accept => Some(json!({ "stream": "S", "seq": 1 })),
                         Answer::Throttle => error(429, 10167, "too many requests"),
                         Answer::Missing => None,
                         Answer::Reject => error(400, 10054, "message size exceeds maximum allowed"),
                         Answer::Unknown(number) => error(400, 19999, &format!("error {number}")),
                         Answer::HangUp => return None,
-                    },
+                    }
                 };
                 let target = format!("{} {inbox_id}", publish.reply?);
                 let reply = match body.map(|body| body.to_string()) {

@@ -264,9 +264,10 @@ impl<C: Codec> ConsumerTask<C> {
 }
 
 fn poison(verdict: Verdict, attempts: u32) -> DeadLetterCause {
-    match verdict == Verdict::Lost {
-        true => DeadLetterCause::ConnectionsLost(attempts),
-        false => DeadLetterCause::Requeued(attempts),
+    if verdict == Verdict::Lost {
+        DeadLetterCause::ConnectionsLost(attempts)
+    } else {
+        DeadLetterCause::Requeued(attempts)
     }
 }
 

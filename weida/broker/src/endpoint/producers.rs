@@ -119,9 +119,10 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         };
         let id = responder.sequence;
         let number = sequence.map(|sequence| sequence.number);
-        let unread = match responder.can_respond() {
-            true => &mut self.unread,
-            false => &mut self.unread_unconfirmed,
+        let unread = if responder.can_respond() {
+            &mut self.unread
+        } else {
+            &mut self.unread_unconfirmed
         };
         let kind = meta.content_type.as_deref().unwrap_or_default();
         let code = if let SUBSCRIPTION_CONTENT_TYPE | DELETE_SUBSCRIPTION_CONTENT_TYPE = kind {

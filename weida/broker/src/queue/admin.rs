@@ -67,9 +67,10 @@ impl<C: Codec> Queue<C> {
     /// Deletes the messages that no consumer holds, and returns their number. `path` is that of the
     /// queue or of one subscription. Returns `None` for any other path.
     pub fn purge(&self, path: &str) -> Option<usize> {
-        let ids = match path == &*self.path {
-            true => self.state.lock().group_ids(),
-            false => vec![self.subscription_at(path)?],
+        let ids = if path == &*self.path {
+            self.state.lock().group_ids()
+        } else {
+            vec![self.subscription_at(path)?]
         };
         if !self.is_loaded() {
             return Some(0);

@@ -50,9 +50,10 @@ impl<C: Codec> Queue<C> {
     }
 
     async fn load(&self) {
-        let subscriptions = match self.has_subscriptions {
-            true => self.retry(|| self.store.subscriptions()).await,
-            false => Vec::new(),
+        let subscriptions = if self.has_subscriptions {
+            self.retry(|| self.store.subscriptions()).await
+        } else {
+            Vec::new()
         };
         let producers = self.retry(|| self.store.producers()).await;
         self.update(|state, now| {
@@ -203,9 +204,10 @@ impl<C: Codec> Queue<C> {
     async fn relieve_full_subscriptions(&self) {
         let mut logged_at: Option<Instant> = None;
         loop {
-            let room = match self.limits().drop_oldest || !self.store.keeps_dead_letters() {
-                true => None,
-                false => Some(self.store.overflow_room()),
+            let room = if self.limits().drop_oldest || !self.store.keeps_dead_letters() {
+                None
+            } else {
+                Some(self.store.overflow_room())
             };
             let Some((id, seqs)) = self.update(|state, _| state.take_overflow(room)) else {
                 self.has_overflow.notified().await;

@@ -270,9 +270,10 @@ impl<C: Codec> QueueState<C> {
                 missed: group.notice_for(seq),
             });
         }
-        match batch.is_empty() {
-            true => Work::Wait,
-            false => Work::Deliver(batch, notices),
+        if batch.is_empty() {
+            Work::Wait
+        } else {
+            Work::Deliver(batch, notices)
         }
     }
 

@@ -230,9 +230,10 @@ impl<C: Codec> QueueState<C> {
             let Some(owner) = &mut group.owner else {
                 continue;
             };
-            owner.absent = match is_absent {
-                true => owner.absent + elapsed,
-                false => Duration::ZERO,
+            owner.absent = if is_absent {
+                owner.absent + elapsed
+            } else {
+                Duration::ZERO
             };
             if owner.absent >= expiry {
                 expired.push(*id);

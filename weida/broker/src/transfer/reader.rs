@@ -190,14 +190,16 @@ impl Payload {
         let bytes = self.len() as u64;
         let mut message = C::decode(meta, now);
         let result = result.and_then(|()| {
-            let bytes = match self.joined.is_empty() {
-                true => self.first,
-                false => self.joined.freeze(),
+            let bytes = if self.joined.is_empty() {
+                self.first
+            } else {
+                self.joined.freeze()
             };
             let size = C::set_payload(&mut message, meta, bytes).ok_or(ReadError::Malformed)?;
-            match size > self.max_bytes {
-                true => Err(ReadError::TooLarge),
-                false => Ok(()),
+            if size > self.max_bytes {
+                Err(ReadError::TooLarge)
+            } else {
+                Ok(())
             }
         });
         ReceivedTransfer {

@@ -104,9 +104,10 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
             // This close signals overload only. Declining a filter never closes the connection
             // (`docs/decisions/0007-subscription-verdicts.md`).
             // A subscriber gives up after LIMIT_EXCEEDED, but a restriction may be lifted.
-            let code = match max < connection.limits().max_subscriptions {
-                true => codes::REJECTED,
-                false => codes::LIMIT_EXCEEDED,
+            let code = if max < connection.limits().max_subscriptions {
+                codes::REJECTED
+            } else {
+                codes::LIMIT_EXCEEDED
             };
             connection.close(
                 code,

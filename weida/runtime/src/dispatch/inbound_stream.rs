@@ -93,9 +93,10 @@ impl InboundStream {
         let hello_done = connection.is_ready();
         // A shared capability code requires strict dispatch order. Before HELLO, assume that the
         // peer lists the code too. Exchanges are never ordered.
-        let needs_strict_order = match hello_done {
-            true => connection.keeps_stream_order(),
-            false => connection.shared().config.private_capability.is_some(),
+        let needs_strict_order = if hello_done {
+            connection.keeps_stream_order()
+        } else {
+            connection.shared().config.private_capability.is_some()
         };
         let order_matters =
             !self.is_exchange() && (needs_strict_order || connection.is_sequenced());
@@ -140,9 +141,10 @@ impl InboundStream {
             .try_acquire_owned()
             .ok();
         let connection = connection.clone();
-        let incomplete_head = match order_matters && hello_done && queue_ticket.is_none() {
-            true => IncompleteHeadGuard::new(&connection),
-            false => None,
+        let incomplete_head = if order_matters && hello_done && queue_ticket.is_none() {
+            IncompleteHeadGuard::new(&connection)
+        } else {
+            None
         };
         if let Some(incomplete_head) = &incomplete_head {
             self.position = incomplete_head.position;
@@ -171,10 +173,11 @@ impl InboundStream {
         // Polling inline handles data that has already arrived in order. It also avoids delaying
         // HELLO, which all other streams wait for.
         let mut task = Box::pin(task);
-        let polled = match can_read_inline && !order_matters {
+        let polled = if can_read_inline && !order_matters {
             // The stream was polled above and had no complete head.
-            true => Poll::Pending,
-            false => poll_once(task.as_mut()),
+            Poll::Pending
+        } else {
+            poll_once(task.as_mut())
         };
         match polled {
             Poll::Ready(None) => {}
@@ -282,9 +285,10 @@ impl InboundStream {
 /// sender may already have the transport receipt. A queue, or a peer that listed the same
 /// capability code, would wait for that report forever, so only the idle timeout applies to it.
 fn head_timeout(connection: &ServedConnection) -> Duration {
-    match connection.keeps_stream_order() {
-        true => Duration::from_secs(u32::MAX.into()),
-        false => connection.limits().header_timeout(),
+    if connection.keeps_stream_order() {
+        Duration::from_secs(u32::MAX.into())
+    } else {
+        connection.limits().header_timeout()
     }
 }
 

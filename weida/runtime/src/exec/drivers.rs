@@ -124,9 +124,10 @@ impl BatchingDriver {
 
     /// Updates the yield budget after a yield.
     fn record_yield(&mut self, others_sent: bool) {
-        self.yield_budget = match others_sent {
-            true => YIELD_BUDGET,
-            false => self.yield_budget.saturating_sub(1),
+        self.yield_budget = if others_sent {
+            YIELD_BUDGET
+        } else {
+            self.yield_budget.saturating_sub(1)
         };
     }
 }

@@ -293,9 +293,10 @@ impl SegmentCopy {
                     return Poll::Pending;
                 }
                 let Some(sent) = layer.sent else {
-                    return match layer.has_unwritten_data() {
-                        true => Poll::Ready(Err(Some(DropCause::Superseded))),
-                        false => Poll::Pending,
+                    return if layer.has_unwritten_data() {
+                        Poll::Ready(Err(Some(DropCause::Superseded)))
+                    } else {
+                        Poll::Pending
                     };
                 };
                 drop(state);

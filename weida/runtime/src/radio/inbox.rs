@@ -143,9 +143,10 @@ impl DishInbox {
     pub(crate) fn try_next(&self) -> Option<Received> {
         let datagrams_first = self.datagrams_first.fetch_xor(true, Ordering::Relaxed);
         let segment = || self.segments.try_pop().map(Received::Segment);
-        match datagrams_first {
-            true => self.try_datagram().or_else(segment),
-            false => segment().or_else(|| self.try_datagram()),
+        if datagrams_first {
+            self.try_datagram().or_else(segment)
+        } else {
+            segment().or_else(|| self.try_datagram())
         }
     }
 

@@ -134,9 +134,10 @@ impl IncomingMeta {
     /// the clients of its listeners, unless their route has `add_client_headers = false`.
     pub fn principal(&self) -> Option<Claim<Principal<'_>>> {
         let relays = self.hops();
-        let name = match relays.is_empty() {
-            true => self.header(PRINCIPAL_HEADER),
-            false => self.text(keys::FORWARDED_PRINCIPAL),
+        let name = if relays.is_empty() {
+            self.header(PRINCIPAL_HEADER)
+        } else {
+            self.text(keys::FORWARDED_PRINCIPAL)
         };
         let value = Principal(name?);
         Some(Claim { value, relays })

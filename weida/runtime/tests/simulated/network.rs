@@ -47,9 +47,10 @@ async fn simulation_is_deterministic_per_seed() {
 async fn time_connect(requires_client_key: bool) -> Duration {
     let fixture = Fixture::start(1).await;
     let tls = ServerTls::new(fixture.identity.clone());
-    let tls = match requires_client_key {
-        true => tls.require_client(ClientTrust::AnyKey),
-        false => tls,
+    let tls = if requires_client_key {
+        tls.require_client(ClientTrust::AnyKey)
+    } else {
+        tls
     };
     let addr = SocketAddr::new(fixture.ip(), 7444);
     let bound = fixture.listener().bind_quic(addr, tls).await.unwrap();

@@ -172,9 +172,10 @@ impl Connector {
         };
         panicked |= routes.finish().await.panicked > 0;
         panicked |= connection_tasks.finish().await.panicked > 0;
-        match panicked {
-            true => Err(RunError::Panicked),
-            false => Ok(()),
+        if panicked {
+            Err(RunError::Panicked)
+        } else {
+            Ok(())
         }
     }
 }

@@ -130,9 +130,10 @@ impl Properties {
             .flatten()
             .map(|text| 1 + text.len())
             .sum();
-        let headers = match self.headers.is_empty() {
-            true => 0,
-            false => table_len(&self.headers),
+        let headers = if self.headers.is_empty() {
+            0
+        } else {
+            table_len(&self.headers)
         };
         FIXED + strings + headers + self.priority.map_or(0, |_| 1) + self.timestamp.map_or(0, |_| 8)
     }

@@ -81,9 +81,10 @@ impl SharedConnection {
             .await
             .map_err(|_closed| ClientError::Lost)?;
         let snapshot = self.snapshot.borrow();
-        match snapshot.connection.is_some() && snapshot.generation == self.generation {
-            true => Ok(snapshot.state.clone()),
-            false => Err(ClientError::Lost),
+        if snapshot.connection.is_some() && snapshot.generation == self.generation {
+            Ok(snapshot.state.clone())
+        } else {
+            Err(ClientError::Lost)
         }
     }
 

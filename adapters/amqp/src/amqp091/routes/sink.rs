@@ -194,9 +194,10 @@ impl ExchangePublisher {
             .prepare_exchange(&channel, &config.exchange)
             .await?;
         channel.enable_confirms().await?;
-        let replies = match config.route.is_request {
-            true => ReplyConsumer::open(&channel, &config.reply).await?,
-            false => None,
+        let replies = if config.route.is_request {
+            ReplyConsumer::open(&channel, &config.reply).await?
+        } else {
+            None
         };
         if !self.was_rejected {
             self.metrics.set_problem(&config.route.name, None);

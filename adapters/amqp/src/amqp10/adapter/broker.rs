@@ -210,9 +210,10 @@ fn resolve_address(
     let allows_subject = is_sink && queue.is_none();
     let mut literals = name.split(SUBJECT);
     if literals.any(|text| text.contains(['{', '}'])) || !allows_subject && name.contains(SUBJECT) {
-        let help = match is_sink {
-            true => "write `{subject}` in `address`, and put the other placeholders in `topic`",
-            false => "write a fixed name",
+        let help = if is_sink {
+            "write `{subject}` in `address`, and put the other placeholders in `topic`"
+        } else {
+            "write a fixed name"
         };
         let message = format!("{name:?} has a placeholder that `{key}` does not support");
         out.error("E036", section.value(key), message, help);

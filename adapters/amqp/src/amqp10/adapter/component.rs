@@ -35,9 +35,10 @@ impl Component<Amqp10Listener> for ListenerHandle {
             next: plan.next,
             recreated_routes: plan.recreated_routes,
         };
-        match apart_from_acl.is_unchanged() {
-            true => Reload::InPlace,
-            false => Reload::Restart,
+        if apart_from_acl.is_unchanged() {
+            Reload::InPlace
+        } else {
+            Reload::Restart
         }
     }
 

@@ -134,9 +134,10 @@ impl Connector {
             .await
             .is_some();
         panicked |= routes.finish().await.panicked > 0;
-        match panicked {
-            true => Err(RunError::Panicked),
-            false => Ok(()),
+        if panicked {
+            Err(RunError::Panicked)
+        } else {
+            Ok(())
         }
     }
 }

@@ -149,9 +149,10 @@ impl Adapter for Amqp10Listener {
             confirms: Level::Accepted,
             max_ack: (Level::Accepted, reason),
             fan_out,
-            unroutable: match fan_out {
-                true => Unroutable::Filter,
-                false => Unroutable::Retry,
+            unroutable: if fan_out {
+                Unroutable::Filter
+            } else {
+                Unroutable::Retry
             },
             ..SinkCaps::new(&AMQP)
         }

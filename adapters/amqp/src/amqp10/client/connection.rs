@@ -207,9 +207,10 @@ impl BrokerConnection {
 
     /// Returns the address of a queue at this broker.
     pub(crate) fn queue_address(&self, queue: &str) -> Box<str> {
-        match self.product == Product::RabbitMq {
-            true => rabbitmq_queue_address(queue).into(),
-            false => queue.into(),
+        if self.product == Product::RabbitMq {
+            rabbitmq_queue_address(queue).into()
+        } else {
+            queue.into()
         }
     }
 

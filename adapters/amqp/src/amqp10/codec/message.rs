@@ -220,9 +220,10 @@ fn check_section_size(reader: &Reader<'_>) -> Result<(), DecodeError> {
     after.skip()?;
     let got = reader.remaining().saturating_sub(after.remaining());
     let max = MAX_SECTION_BYTES;
-    match got > max {
-        true => Err(DecodeError::SectionTooLarge { got, max }),
-        false => Ok(()),
+    if got > max {
+        Err(DecodeError::SectionTooLarge { got, max })
+    } else {
+        Ok(())
     }
 }
 
@@ -231,9 +232,10 @@ fn decode_body_value(bytes: &Bytes) -> Value {
     let is_text = matches!(bytes.first(), Some(0xa0 | 0xa1 | 0xb0 | 0xb1));
     let mut reader = Reader::new(bytes);
     reader.set_entry_budget(MAX_ENTRIES);
-    match is_text || bytes.len() <= MAX_VALUE_BYTES {
-        true => Value::read(&mut reader, 0).unwrap_or_default(),
-        false => Value::Null,
+    if is_text || bytes.len() <= MAX_VALUE_BYTES {
+        Value::read(&mut reader, 0).unwrap_or_default()
+    } else {
+        Value::Null
     }
 }
 

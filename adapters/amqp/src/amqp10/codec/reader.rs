@@ -354,9 +354,12 @@ impl<'a> Fields<'a> {
         code: u64,
         read: impl FnOnce(Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
-        self.described(|got, reader| match got == code {
-            true => read(reader.list()?),
-            false => Err(DecodeError::Descriptor { code: got }),
+        self.described(|got, reader| {
+            if got == code {
+                read(reader.list()?)
+            } else {
+                Err(DecodeError::Descriptor { code: got })
+            }
         })
     }
 

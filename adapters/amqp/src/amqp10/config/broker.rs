@@ -52,9 +52,10 @@ pub struct AmqpOptions {
 
 impl AmqpOptions {
     pub(crate) fn mechanism(&self, has_user: bool) -> Mechanism {
-        self.mechanism.unwrap_or(match has_user {
-            true => Mechanism::Plain,
-            false => Mechanism::Anonymous,
+        self.mechanism.unwrap_or(if has_user {
+            Mechanism::Plain
+        } else {
+            Mechanism::Anonymous
         })
     }
 }

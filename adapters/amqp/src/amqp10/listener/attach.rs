@@ -119,9 +119,10 @@ impl LinkAccess {
 }
 
 fn may_receive(permissions: &Permissions, outgoing: &OutgoingAddress) -> bool {
-    match outgoing.is_queue() {
-        true => permissions.allows_all(&outgoing.config.address, Role::Receiver),
-        false => permissions.allows(&outgoing.config.address, Role::Receiver),
+    if outgoing.is_queue() {
+        permissions.allows_all(&outgoing.config.address, Role::Receiver)
+    } else {
+        permissions.allows(&outgoing.config.address, Role::Receiver)
     }
 }
 

@@ -442,9 +442,10 @@ impl OutgoingLinks {
         now: Instant,
     ) {
         let requests = (&shared.requests, shared.config.max_message_bytes());
-        let encoded = match source.is_request() {
-            true => source.encode_request(&mut delivery, requests, now),
-            false => OutgoingAddress::encode(&delivery, now),
+        let encoded = if source.is_request() {
+            source.encode_request(&mut delivery, requests, now)
+        } else {
+            OutgoingAddress::encode(&delivery, now)
         };
         let Some(message) = encoded else {
             return source.finish(delivery, Outcome::Expired);

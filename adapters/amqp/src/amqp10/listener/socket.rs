@@ -50,9 +50,10 @@ pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
     write: &mut W,
     out: &mut BytesMut,
 ) -> io::Result<usize> {
-    match out.is_empty() {
-        true => write.flush().await.map(|()| 0),
-        false => write.write_buf(out).await,
+    if out.is_empty() {
+        write.flush().await.map(|()| 0)
+    } else {
+        write.write_buf(out).await
     }
 }
 

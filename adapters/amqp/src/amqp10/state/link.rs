@@ -239,9 +239,10 @@ impl ReceiverLink {
 
     /// Returns the credit to announce.
     pub(super) const fn granted(&self) -> u32 {
-        match self.stopped || self.paused {
-            true => 0,
-            false => self.credit,
+        if self.stopped || self.paused {
+            0
+        } else {
+            self.credit
         }
     }
 

@@ -263,9 +263,10 @@ impl TerminusRegistry {
             written => written.map_err(OpenError::Store)?,
         }
         lease.is_closed = false;
-        let loaded = match is_new {
-            true => Vec::new(),
-            false => self.messages(row.id).await.map_err(OpenError::Store)?,
+        let loaded = if is_new {
+            Vec::new()
+        } else {
+            self.messages(row.id).await.map_err(OpenError::Store)?
         };
         if let Some(last) = loaded.last() {
             lease.next_message_number = lease.next_message_number.max(last.number + 1);

@@ -277,9 +277,10 @@ impl TerminusStore {
     }
 
     async fn commit(&self, batch: Batch) -> Result<(), StoreError> {
-        match batch.is_empty() {
-            true => Ok(()),
-            false => self.store.batch(batch).await?.await,
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            self.store.batch(batch).await?.await
         }
     }
 }

@@ -81,9 +81,10 @@ impl<P: Pattern> AclPattern<P> {
     pub fn parse(text: &str) -> Result<Self, P::Error> {
         let sample = fill_variables(text, |_| "x");
         let pattern = P::parse(&sample)?;
-        Ok(Self(match sample == text {
-            true => Form::Fixed(pattern),
-            false => Form::WithVariables(text.into()),
+        Ok(Self(if sample == text {
+            Form::Fixed(pattern)
+        } else {
+            Form::WithVariables(text.into())
         }))
     }
 

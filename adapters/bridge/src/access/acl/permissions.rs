@@ -214,9 +214,10 @@ fn granting_rules<'r, P>(
         || granting.iter().any(|rule| rule.client_id.is_some())
         || (granting.iter().any(|rule| rule.allows_anything())
             && excluding.iter().all(|rule| rule.allows_anything()));
-    match is_accepted {
-        true => Ok(granting),
-        false => Err(AccessDenied::ClientId),
+    if is_accepted {
+        Ok(granting)
+    } else {
+        Err(AccessDenied::ClientId)
     }
 }
 

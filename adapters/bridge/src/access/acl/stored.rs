@@ -39,9 +39,12 @@ impl StoredPublish<'_> {
         };
         let mut permissions = Permissions::default();
         for rule in self.rules {
-            let applies = rule.principals.iter().any(|pattern| match is_known {
-                true => pattern.0.matches_identity(client.identity),
-                false => pattern.0.may_match(client.identity.principal().as_str()),
+            let applies = rule.principals.iter().any(|pattern| {
+                if is_known {
+                    pattern.0.matches_identity(client.identity)
+                } else {
+                    pattern.0.may_match(client.identity.principal().as_str())
+                }
             });
             if applies && rule.applies_to(client.listener) {
                 let patterns = rule.deny_publish.iter();

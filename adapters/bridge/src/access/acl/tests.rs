@@ -39,9 +39,10 @@ impl Pattern for Filter {
     }
 
     fn covers(&self, name: &str) -> Coverage {
-        match self.matches(name) {
-            true => Coverage::All,
-            false => Coverage::None,
+        if self.matches(name) {
+            Coverage::All
+        } else {
+            Coverage::None
         }
     }
 

@@ -187,9 +187,10 @@ impl Permit {
 
     /// Records that the client has logged in, or that a reload has changed its permissions.
     pub fn logged_in(&self, has_permission: bool) {
-        let stage = match has_permission {
-            true => Stage::Permitted,
-            false => Stage::Unpermitted,
+        let stage = if has_permission {
+            Stage::Permitted
+        } else {
+            Stage::Unpermitted
         };
         self.admission.0.lock().advance(self.number, stage);
     }
@@ -329,9 +330,10 @@ impl Budget {
         if let Some(oldest) = self.oldest(address) {
             self.ranking.remove(&(count, Reverse(oldest)));
         }
-        match is_member {
-            true => count += usize::from(self.all.insert((address, number))),
-            false => count -= usize::from(self.all.remove(&(address, number))),
+        if is_member {
+            count += usize::from(self.all.insert((address, number)));
+        } else {
+            count -= usize::from(self.all.remove(&(address, number)));
         }
         if let Some(oldest) = self.oldest(address) {
             self.ranking.insert((count, Reverse(oldest)));

@@ -52,9 +52,10 @@ impl PrincipalPattern {
     /// Returns whether the pattern matches a principal, such as `user:ann`.
     #[must_use]
     pub fn matches(&self, principal: &str) -> bool {
-        match self.is_prefix {
-            true => principal.starts_with(&*self.text),
-            false => principal == &*self.text,
+        if self.is_prefix {
+            principal.starts_with(&*self.text)
+        } else {
+            principal == &*self.text
         }
     }
 
@@ -108,9 +109,12 @@ impl FromStr for PrincipalPattern {
         let prefix = name.strip_suffix('*').filter(|_| !is_whole_key);
         let stem = prefix.unwrap_or(name);
         let is_prefix = prefix.is_some();
-        let has_len = |len| match is_prefix {
-            true => stem.len() < len,
-            false => stem.len() == len,
+        let has_len = |len| {
+            if is_prefix {
+                stem.len() < len
+            } else {
+                stem.len() == len
+            }
         };
         let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         let is_z85 = |byte: u8| byte.is_ascii_graphic() && !b"\"',;\\_`|~".contains(&byte);
@@ -154,9 +158,10 @@ impl<'de> Deserialize<'de> for PrincipalPattern {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         text.parse().map_err(|error: InvalidPrincipal| {
-            let help = match text.contains([':', '*']) || text.is_empty() {
-                true => error.to_string().replacen("expected", "write", 1),
-                false => format!("write \"user:{text}\" for the user of this name"),
+            let help = if text.contains([':', '*']) || text.is_empty() {
+                error.to_string().replacen("expected", "write", 1)
+            } else {
+                format!("write \"user:{text}\" for the user of this name")
             };
             invalid("E050", format!("{text:?} is not a principal"), help)
         })

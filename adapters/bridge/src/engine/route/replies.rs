@@ -58,9 +58,10 @@ impl ReplyPolicy {
         }
         // The part of `name` that the prefix fixes.
         let fixed = prefix.map(|bytes| name.len().saturating_sub(address.len() - bytes));
-        match self.written.iter().any(|names| names.exclude(name, fixed)) {
-            true => Err(ReplyRefused::Written),
-            false => Ok(()),
+        if self.written.iter().any(|names| names.exclude(name, fixed)) {
+            Err(ReplyRefused::Written)
+        } else {
+            Ok(())
         }
     }
 }
@@ -76,9 +77,10 @@ impl WrittenNames {
             let mapped = route.source_syntax.filter_to(&syntax, filter).ok();
             let mapped = mapped.filter(|_| route.topic_mapping == TopicMapping::default());
             let levels = syntax.split(mapped.as_deref()?).map(|level| {
-                match syntax.wildcards().contains(&Some(level)) {
-                    true => "\0",
-                    false => level,
+                if syntax.wildcards().contains(&Some(level)) {
+                    "\0"
+                } else {
+                    level
                 }
             });
             Some(Vec::from_iter(levels).join(&separator.to_string()))

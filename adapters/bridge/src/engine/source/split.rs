@@ -131,9 +131,10 @@ impl Splitter {
                 out.push(self.unreported.remove(index).ack);
             }
         }
-        match out.len() > acks_before || self.backlog() < backlog_before {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if out.len() > acks_before || self.backlog() < backlog_before {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 

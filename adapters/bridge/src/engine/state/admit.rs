@@ -312,9 +312,10 @@ impl RouteCore {
         }
         let is_spool_drained = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
-        let spooling_key = match can_spill && !self.keys.states.is_empty() {
-            true => self.keys.states.get(&self.key_of(&message.envelope)),
-            false => None,
+        let spooling_key = if can_spill && !self.keys.states.is_empty() {
+            self.keys.states.get(&self.key_of(&message.envelope))
+        } else {
+            None
         };
         let spooling_key = spooling_key.filter(|key| key.is_spooling || !key.skipped.is_empty());
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);

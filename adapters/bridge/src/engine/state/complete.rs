@@ -436,9 +436,10 @@ impl RouteCore {
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let wait = wait.filter(|(cause, _)| *cause != WaitCause::ConnectionLost || losses > 1);
         if let Some((cause, reason)) = wait.filter(|_| starts_wait) {
-            let earliest = match cause == WaitCause::Uncertain {
-                true => self.evidence.schedule_retry(now),
-                false => now,
+            let earliest = if cause == WaitCause::Uncertain {
+                self.evidence.schedule_retry(now)
+            } else {
+                now
             };
             let next_serial = self.next_serial;
             let state = self.key_state(key);

@@ -121,9 +121,10 @@ impl RouteCore {
                 Some(any),
             ) => any && has_waited(SPOOL_KEY_AFTER),
             (WaitCause::QueueFull | WaitCause::NoSubscriber, None) => {
-                has_waited(match self.keys.other_keys_delivering {
-                    true => SPOOL_KEY_AFTER,
-                    false => LOOK_AHEAD_AFTER,
+                has_waited(if self.keys.other_keys_delivering {
+                    SPOOL_KEY_AFTER
+                } else {
+                    LOOK_AHEAD_AFTER
                 })
             }
         }

@@ -79,9 +79,12 @@ impl Flow {
 
 /// Returns a destination that fails on some messages without saying why.
 fn failing(is_bad: impl Fn(u8) -> bool) -> impl Fn(u8) -> Option<Outcome> {
-    move |number| match is_bad(number) {
-        true => Some(Outcome::Uncertain),
-        false => Some(Outcome::Accepted),
+    move |number| {
+        if is_bad(number) {
+            Some(Outcome::Uncertain)
+        } else {
+            Some(Outcome::Accepted)
+        }
     }
 }
 

@@ -28,9 +28,12 @@ impl<'a> SessionRow<'a> {
         Self {
             adapter: session.adapter.into(),
             listener: Cow::Borrowed(&session.listener),
-            principal: principal.map(|principal| match principal.is_anonymous() {
-                true => "".into(),
-                false => principal.as_str().into(),
+            principal: principal.map(|principal| {
+                if principal.is_anonymous() {
+                    "".into()
+                } else {
+                    principal.as_str().into()
+                }
             }),
         }
     }

@@ -39,9 +39,12 @@ impl Precision {
             return None;
         }
         let timestamp = envelope.arrival_nanos() / self.0;
-        let lines = text.lines().map(|line| match lacks_timestamp(line) {
-            true => format!("{} {timestamp}", line.trim_ascii_end()),
-            false => line.to_owned(),
+        let lines = text.lines().map(|line| {
+            if lacks_timestamp(line) {
+                format!("{} {timestamp}", line.trim_ascii_end())
+            } else {
+                line.to_owned()
+            }
         });
         Some(Vec::from_iter(lines).join("\n").into())
     }

@@ -222,9 +222,10 @@ impl Sender {
         }
         let Some(evaluator) = &route.response_evaluator else {
             let response = self.exchange(target, messages, BodyLimit::IGNORED).await?;
-            return match response.head.status.is_success() {
-                true => Ok(Answer::All(Outcome::Accepted)),
-                false => Err(self.refusal(target, &response, None)),
+            return if response.head.status.is_success() {
+                Ok(Answer::All(Outcome::Accepted))
+            } else {
+                Err(self.refusal(target, &response, None))
             };
         };
         let limit = BodyLimit {
@@ -235,9 +236,10 @@ impl Sender {
         let response = Box::pin(self.exchange(target, messages, limit)).await?;
         let status = response.head.status;
         if !matches!(response.body_result, Some(Ok(()))) {
-            return Err(match status.is_success() {
-                true => unread(&response),
-                false => self.refusal(target, &response, None),
+            return Err(if status.is_success() {
+                unread(&response)
+            } else {
+                self.refusal(target, &response, None)
             });
         }
         let results = evaluator.evaluate(status.as_u16(), &response.body, messages.len());

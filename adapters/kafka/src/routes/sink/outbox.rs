@@ -114,9 +114,10 @@ impl Outbox {
         let Some(topic) = self.topics.get_mut(name) else {
             return self.unknown.entry(name.into()).or_default().push(delivery);
         };
-        let index = match self.has_total_order {
-            true => 0,
-            false => java_partition(ordering_key(&delivery.envelope), topic.partitions.len()),
+        let index = if self.has_total_order {
+            0
+        } else {
+            java_partition(ordering_key(&delivery.envelope), topic.partitions.len())
         };
         let queue = &mut topic.partitions[index];
         if queue.waiting.is_empty() && queue.sent.is_none() {
@@ -283,11 +284,10 @@ impl Outbox {
                 let keys: HashSet<u64> = failed.iter().map(|delivery| delivery.key).collect();
                 for delivery in failed {
                     let is_final = self.is_at_most_once || delivery.envelope.at_most_once;
-                    match is_final && may_have_arrived(error) {
-                        true => self.completer.interrupt([delivery.id]),
-                        false => {
-                            (self.completer).fail(delivery.id, outcome.clone(), reason.clone())
-                        }
+                    if is_final && may_have_arrived(error) {
+                        self.completer.interrupt([delivery.id])
+                    } else {
+                        (self.completer).fail(delivery.id, outcome.clone(), reason.clone())
                     }
                 }
                 // The later messages of these keys must not overtake them.
@@ -300,9 +300,10 @@ impl Outbox {
                 });
             }
         }
-        match queue.waiting.is_empty() {
-            true => queue.parts.clear(),
-            false => self.ready.push((result.topic, result.partition)),
+        if queue.waiting.is_empty() {
+            queue.parts.clear()
+        } else {
+            self.ready.push((result.topic, result.partition))
         }
     }
 

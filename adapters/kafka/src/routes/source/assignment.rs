@@ -214,9 +214,10 @@ impl<'a, 's> Assignment<'a, 's> {
                 return fetcher.restart();
             }
         }
-        match records.is_empty() && self.is_behind(fetcher) {
-            true => self.stalled(fetcher),
-            false => fetcher.stalls = 0,
+        if records.is_empty() && self.is_behind(fetcher) {
+            self.stalled(fetcher);
+        } else {
+            fetcher.stalls = 0;
         }
     }
 
@@ -278,9 +279,10 @@ impl<'a, 's> Assignment<'a, 's> {
         self.idle.clear();
         self.leaders.clear();
         self.source.handle.recall();
-        let limit = match self.session.stop.is_cancelled() {
-            true => FINISH_TIMEOUT.min(self.source.broker.close_timeout / 2),
-            false => FINISH_TIMEOUT,
+        let limit = if self.session.stop.is_cancelled() {
+            FINISH_TIMEOUT.min(self.source.broker.close_timeout / 2)
+        } else {
+            FINISH_TIMEOUT
         };
         let finishing = async {
             while self.source.handle.outstanding() > 0 {
@@ -297,9 +299,10 @@ impl<'a, 's> Assignment<'a, 's> {
     fn commit(&self) -> Commit<'a> {
         let member = self.member;
         let topic = self.topic;
-        let offsets = match self.is_same_topic() {
-            true => self.offsets.uncommitted(),
-            false => Vec::new(),
+        let offsets = if self.is_same_topic() {
+            self.offsets.uncommitted()
+        } else {
+            Vec::new()
         };
         let note = CommitNote {
             topic_id: topic.topic_id,

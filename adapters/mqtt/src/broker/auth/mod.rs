@@ -122,8 +122,9 @@ pub(crate) async fn authenticate(
             AuthMethod::Anonymous => return Ok(Identity::anonymous()),
         }
     }
-    Err(LoginError::Denied(match lacks_password {
-        true => "the client sent no password",
-        false => "the client sent no credentials that the listener accepts",
+    Err(LoginError::Denied(if lacks_password {
+        "the client sent no password"
+    } else {
+        "the client sent no credentials that the listener accepts"
     }))
 }

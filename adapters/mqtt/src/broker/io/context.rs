@@ -78,9 +78,10 @@ impl<I> ServerContext<I> {
 
     /// Returns the listener's current context if a reload has replaced this one.
     pub(crate) fn successor(&self) -> Option<Arc<Self>> {
-        match self.replaced.load(Ordering::Acquire) {
-            true => self.state.upgrade().map(|state| state.current()),
-            false => None,
+        if self.replaced.load(Ordering::Acquire) {
+            self.state.upgrade().map(|state| state.current())
+        } else {
+            None
         }
     }
 

@@ -39,9 +39,10 @@ fn parse_v1(bytes: &mut BytesMut) -> ProxyHeader {
     let start = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
     let Some(end) = start.iter().position(|byte| *byte == b'\n') else {
         let has_signature = start.iter().zip(V1_SIGNATURE).all(|(a, b)| a == b);
-        return match has_signature && start.len() < MAX_LINE_BYTES {
-            true => ProxyHeader::NeedMore(1),
-            false => ProxyHeader::Malformed,
+        return if has_signature && start.len() < MAX_LINE_BYTES {
+            ProxyHeader::NeedMore(1)
+        } else {
+            ProxyHeader::Malformed
         };
     };
     parse_line(&bytes.split_to(end + 1)).unwrap_or(ProxyHeader::Malformed)

@@ -25,9 +25,10 @@ pub(crate) struct TenantShare {
 impl TenantShare {
     /// Returns the memory budget of the tenant's anonymous or authenticated clients.
     pub(crate) const fn budget(&self, is_anonymous: bool) -> &Arc<MemoryBudget> {
-        match is_anonymous {
-            true => &self.anonymous_budget,
-            false => &self.authenticated_budget,
+        if is_anonymous {
+            &self.anonymous_budget
+        } else {
+            &self.authenticated_budget
         }
     }
 }

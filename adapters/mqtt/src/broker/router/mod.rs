@@ -328,9 +328,10 @@ impl Router {
             group.extend(session_hits.iter().map(|(_, subscription)| *subscription));
             // MQTT also allows one copy with all identifiers, but clients such as Node-RED ignore
             // it. [MQTT5 3.3.4]
-            let separate = match group.iter().any(|subscription| subscription.id.is_some()) {
-                true => group.len().min(MAX_COPIES_PER_SESSION - 1),
-                false => 0,
+            let separate = if group.iter().any(|subscription| subscription.id.is_some()) {
+                group.len().min(MAX_COPIES_PER_SESSION - 1)
+            } else {
+                0
             };
             let (separate, merged) = group.split_at(separate);
             separate.chunks(1).for_each(|one| fan_out.deliver(one));

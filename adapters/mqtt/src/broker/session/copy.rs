@@ -60,9 +60,10 @@ impl MessageCopy {
     /// Deletes the copy's row from `journal`, if it has one.
     pub(crate) fn delete_from(&self, journal: &dyn Journal, pubrec_received: bool) {
         if let Some(key) = self.key() {
-            let content = match pubrec_received {
-                true => ContentRef::Released,
-                false => ContentRef::Message(Arc::clone(&self.message)),
+            let content = if pubrec_received {
+                ContentRef::Released
+            } else {
+                ContentRef::Message(Arc::clone(&self.message))
             };
             journal.delete_copy(key, content);
         }

@@ -116,9 +116,10 @@ pub fn spare_of(key: &[u8]) -> Option<Bytes> {
 /// Returns the key of the row that a key of table `C` is the spare copy of.
 pub(super) fn original_of(spare: &[u8]) -> Bytes {
     let rest = spare.get(1..).unwrap_or_default();
-    match rest.len() == size_of::<StoredKey>() {
-        true => Table::Session.key(&[rest]),
-        false => Table::Filter.key(&[rest]),
+    if rest.len() == size_of::<StoredKey>() {
+        Table::Session.key(&[rest])
+    } else {
+        Table::Filter.key(&[rest])
     }
 }
 

@@ -139,13 +139,14 @@ async fn lease<T>(
         let message = "the MQTT component that an earlier reload removed is still shutting down";
         return Err(ComponentError::new(message).with_help("wait a few seconds, and reload again"));
     };
-    let taken = match is_first {
-        true => take(&mut initial.lock()),
-        false => take(
+    let taken = if is_first {
+        take(&mut initial.lock())
+    } else {
+        take(
             &mut Box::pin(LoadedStore::reread(Arc::clone(store)))
                 .await
                 .map_err(unreadable)?,
-        ),
+        )
     };
     Ok(Some((
         taken,

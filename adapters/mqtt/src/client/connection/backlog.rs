@@ -65,9 +65,10 @@ pub(super) struct BacklogWatch {
 impl BacklogWatch {
     pub(super) const fn new(is_watched: bool, now: Instant) -> Self {
         Self {
-            phase: match is_watched {
-                true => Phase::Subscribing,
-                false => Phase::Idle,
+            phase: if is_watched {
+                Phase::Subscribing
+            } else {
+                Phase::Idle
             },
             connected_at: now,
             load: 0,
@@ -205,9 +206,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     info!(filter, "unsubscribing once the broker has sent its backlog");
                 }
                 let until = self.period_end();
-                self.backlog.phase = match stale.is_empty() && !self.may_starve() {
-                    true => Phase::Idle,
-                    false => Phase::Counting { until },
+                self.backlog.phase = if stale.is_empty() && !self.may_starve() {
+                    Phase::Idle
+                } else {
+                    Phase::Counting { until }
                 };
             }
             Phase::Counting { until } if until <= self.now => {

@@ -66,9 +66,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 inbox.routed(tag, routed.pending, routed.disposition);
             }
             None => {
-                let result = match routed.dropped {
-                    true => PublishResult::Dropped,
-                    false => acknowledgement(routed.disposition).1,
+                let result = if routed.dropped {
+                    PublishResult::Dropped
+                } else {
+                    acknowledgement(routed.disposition).1
                 };
                 self.session.metrics.published_in(qos, result).add(1);
             }

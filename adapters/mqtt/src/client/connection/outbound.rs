@@ -27,9 +27,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Encodes messages until the write buffer or the window is full, or the routes have no more.
     pub(super) fn encode_outgoing(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         while self.write.pending_bytes() < BATCH_BYTES {
-            let due = match self.is_next_committed(cx) {
-                true => self.session.outbox.next_packet(),
-                false => None,
+            let due = if self.is_next_committed(cx) {
+                self.session.outbox.next_packet()
+            } else {
+                None
             };
             match due {
                 Some(NextPacket::Release(packet_id)) => {
@@ -294,9 +295,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 if packet != PacketType::PubRec || ack.reason.is_error() {
                     return Ok(());
                 }
-                let reason = match self.granted.version.is_v5() {
-                    true => ReasonCode::PacketIdentifierNotFound,
-                    false => ReasonCode::Success,
+                let reason = if self.granted.version.is_v5() {
+                    ReasonCode::PacketIdentifierNotFound
+                } else {
+                    ReasonCode::Success
                 };
                 self.send_pubrel(ack.packet_id, reason)
             }
@@ -321,9 +323,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let Some(state) = &self.state_message else {
             return;
         };
-        let payload = match is_connected {
-            true => state.connected,
-            false => state.disconnected,
+        let payload = if is_connected {
+            state.connected
+        } else {
+            state.disconnected
         };
         let publish = Publish {
             retain: self.granted.retain,

@@ -23,9 +23,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Starts to receive the retained set that the next subscriptions ask for, if any.
     pub(super) fn start_retained_set(&mut self) {
         let is_wanted = self.subscriber.wants_any_retained();
-        match is_wanted {
-            true => self.session.retained.start_set(self.now),
-            false => self.session.retained.cancel_set(),
+        if is_wanted {
+            self.session.retained.start_set(self.now);
+        } else {
+            self.session.retained.cancel_set();
         }
         self.delay_limit = is_wanted.then(|| self.now + MAX_DELAY);
         self.session.endpoints.sinks.delays_resent = is_wanted;

@@ -207,13 +207,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             paused.then(|| self.now + PAUSED_POLL_INTERVAL),
         ];
         // Deadlines that expired while reading is paused are polled until it resumes.
-        let deadlines = candidates
-            .into_iter()
-            .flatten()
-            .map(|at| match at <= self.now {
-                true => self.now + PAUSED_POLL_INTERVAL,
-                false => at,
-            });
+        let deadlines = candidates.into_iter().flatten().map(|at| {
+            if at <= self.now {
+                self.now + PAUSED_POLL_INTERVAL
+            } else {
+                at
+            }
+        });
         let Some(next) = deadlines.min() else {
             return;
         };

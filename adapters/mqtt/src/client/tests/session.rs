@@ -215,9 +215,10 @@ async fn a_redirect_is_followed_when_allowed() {
         })
         .await;
         let (addr, _peer) = fixture.next_dial().await;
-        let expected = match allowed {
-            true => "mqtt://other:99",
-            false => "mqtt://broker:1883",
+        let expected = if allowed {
+            "mqtt://other:99"
+        } else {
+            "mqtt://broker:1883"
         };
         assert_eq!(addr.to_string(), expected);
         fixture.stop().await;

@@ -418,9 +418,10 @@ impl BrokerSinks {
         let bytes = pending.delivery.envelope.payload.len();
         let may_be_outage = self.accepted.record_lost(topic, bytes, attempt == 0);
         // Only a suspect is sent alone.
-        match may_be_outage && attempt >= SUSPECT_AFTER_ATTEMPTS {
-            true => Outcome::Uncertain,
-            false => Outcome::Indeterminate,
+        if may_be_outage && attempt >= SUSPECT_AFTER_ATTEMPTS {
+            Outcome::Uncertain
+        } else {
+            Outcome::Indeterminate
         }
     }
 

@@ -488,9 +488,10 @@ impl BrokerSources {
             client_id: (&*broker.name).into(),
             address: broker.urls.first().map(ToString::to_string),
         });
-        let max_block = match has_several_subscribers || has_sinks {
-            true => MAX_BLOCK_SHARED,
-            false => MAX_BLOCK_EXCLUSIVE,
+        let max_block = if has_several_subscribers || has_sinks {
+            MAX_BLOCK_SHARED
+        } else {
+            MAX_BLOCK_EXCLUSIVE
         };
         Self {
             sources,
@@ -541,9 +542,10 @@ impl BrokerSources {
             let should_spool =
                 source.defers_acks && (self.has_several_subscribers || !source.subscribes);
             source.handle.set_spool_when_slow(should_spool);
-            source.filters.reset(match session_present {
-                true => SubscriptionStatus::Granted,
-                false => SubscriptionStatus::Pending,
+            source.filters.reset(if session_present {
+                SubscriptionStatus::Granted
+            } else {
+                SubscriptionStatus::Pending
             });
             source.set_state(source.filters.state());
         }

@@ -200,9 +200,10 @@ fn to_envelope(
     let filled = mapped.fill(&mut envelope);
     envelope.expires_at = message.expires_at();
     envelope.redeliverable = true;
-    match is_routed(&properties) {
-        true => Resent::ToOrigin.mark(&mut envelope),
-        false => Resent::Value.mark(&mut envelope),
+    if is_routed(&properties) {
+        Resent::ToOrigin.mark(&mut envelope);
+    } else {
+        Resent::Value.mark(&mut envelope);
     }
     (envelope, filled)
 }

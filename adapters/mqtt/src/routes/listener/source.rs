@@ -426,9 +426,10 @@ impl PublishHandler for SessionIngress {
         let mut drain = async |handler: &mut Self| {
             poll_fn(|cx| {
                 handler.poll_settled(cx, Instant::now(), &mut settled);
-                match handler.is_idle() {
-                    true => Poll::Ready(()),
-                    false => Poll::Pending,
+                if handler.is_idle() {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
                 }
             })
             .await;

@@ -41,12 +41,13 @@ impl Connect for Connection {
         } else {
             let mut socket = Socket::from(connect_tcp(&url.host, url.port).await?);
             let info = read_info(&mut socket).await?;
-            match url.tls || info.tls_required {
-                true => (
+            if url.tls || info.tls_required {
+                (
                     Stream::Tls(start_tls(socket, &url.host, tls, &[b"nats"]).await?),
                     info,
-                ),
-                false => (Stream::Tcp(socket), info),
+                )
+            } else {
+                (Stream::Tcp(socket), info)
             }
         };
         if !info.headers {
@@ -152,13 +153,14 @@ fn split_credentials(text: &str) -> Option<(&str, &str)> {
 fn login_error(text: &str) -> Disconnect {
     let lower = text.to_ascii_lowercase();
     let is_about_login = lower.contains("authorization") || lower.contains("authentication");
-    match is_about_login && !lower.contains("timeout") {
-        true => reason::BAD_LOGIN.with_detail(text),
-        false => Disconnect::new(
+    if is_about_login && !lower.contains("timeout") {
+        reason::BAD_LOGIN.with_detail(text)
+    } else {
+        Disconnect::new(
             DisconnectKind::Handshake,
             "the server refused the connection",
         )
-        .with_detail(text),
+        .with_detail(text)
     }
 }
 
@@ -166,8 +168,9 @@ fn login_error(text: &str) -> Disconnect {
 /// is reported only after the TLS handshake.
 fn classify_login_disconnect(disconnect: Disconnect, is_tls: bool) -> Disconnect {
     let detail = disconnect.detail.unwrap_or_default();
-    match is_tls && detail.contains("alert") {
-        true => reason::TLS.with_detail(&detail),
-        false => reason::UNREACHABLE.with_detail(&detail),
+    if is_tls && detail.contains("alert") {
+        reason::TLS.with_detail(&detail)
+    } else {
+        reason::UNREACHABLE.with_detail(&detail)
     }
 }

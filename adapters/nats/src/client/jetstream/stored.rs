@@ -97,9 +97,10 @@ fn parse(response: &Json) -> Option<StoredMessage> {
         None => Some(Vec::new()),
     };
     let block = bytes("hdrs")?;
-    let parsed = match block.is_empty() {
-        true => Ok(HeaderBlock::default()),
-        false => HeaderBlock::parse(&block),
+    let parsed = if block.is_empty() {
+        Ok(HeaderBlock::default())
+    } else {
+        HeaderBlock::parse(&block)
     };
     Some(StoredMessage {
         readable: parsed.as_ref().is_ok_and(|parsed| parsed.skipped == 0),

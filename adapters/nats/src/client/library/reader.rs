@@ -81,12 +81,11 @@ impl SubscriptionReader {
                         }
                         () = &mut *quiet => {}
                     }
-                    match std::mem::take(received) {
-                        true => {
-                            *repeats = repeats.saturating_add(1);
-                            *quiet = quiet_period(client, *repeats);
-                        }
-                        false => self.state = UnsubscribeState::Quiet,
+                    if std::mem::take(received) {
+                        *repeats = repeats.saturating_add(1);
+                        *quiet = quiet_period(client, *repeats);
+                    } else {
+                        self.state = UnsubscribeState::Quiet;
                     }
                 }
                 UnsubscribeState::Quiet => {

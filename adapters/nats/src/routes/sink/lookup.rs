@@ -172,9 +172,10 @@ fn two_way_time(envelope: &Envelope, is_two_way: bool) -> Option<u64> {
 fn compare(envelope: &Envelope, stored: Option<&StoredMessage>, is_two_way: bool) -> Comparison {
     let is_value = KeyChange::of(envelope) == KeyChange::Put;
     let Some(stored) = stored else {
-        return match is_value || !is_repeated(envelope) {
-            true => Comparison::Needed,
-            false => Comparison::Present,
+        return if is_value || !is_repeated(envelope) {
+            Comparison::Needed
+        } else {
+            Comparison::Present
         };
     };
     let Ok(headers) = &stored.headers else {
@@ -196,8 +197,9 @@ fn compare(envelope: &Envelope, stored: Option<&StoredMessage>, is_two_way: bool
         // A change that a client made in a two-way bucket is on its way to the source.
         None => (is_two_way && is_resent) || (is_older && !is_value),
     };
-    match is_superseded {
-        true => Comparison::Superseded,
-        false => Comparison::Needed,
+    if is_superseded {
+        Comparison::Superseded
+    } else {
+        Comparison::Needed
     }
 }

@@ -167,13 +167,13 @@ impl Outbox {
         // A message may have caused the disconnect only if the server closed the connection, so
         // only then does the attempt count toward poison message detection.
         let closed_by_server = disconnect.kind == DisconnectKind::Lost;
-        let in_flight = self
-            .in_flight
-            .drain(..)
-            .map(|message| match closed_by_server {
-                true => (message.id, Outcome::Indeterminate),
-                false => (message.id, message.timeout_outcome()),
-            });
+        let in_flight = self.in_flight.drain(..).map(|message| {
+            if closed_by_server {
+                (message.id, Outcome::Indeterminate)
+            } else {
+                (message.id, message.timeout_outcome())
+            }
+        });
         let unsent = self
             .unsent
             .drain(..)
@@ -186,9 +186,10 @@ impl Outbox {
 impl InFlight {
     /// Returns the outcome for a message that the gateway has stopped waiting for.
     pub(super) const fn timeout_outcome(&self) -> Outcome {
-        match self.may_resend {
-            true => Outcome::Unavailable,
-            false => Outcome::Indeterminate,
+        if self.may_resend {
+            Outcome::Unavailable
+        } else {
+            Outcome::Indeterminate
         }
     }
 }

@@ -230,9 +230,10 @@ impl StreamSession {
         {
             return;
         }
-        let result = match inbox::has_no_responders(reply) {
-            true => Err(ApiError::Request(RequestError::NoResponders)),
-            false => parse_pub_ack(reply.payload),
+        let result = if inbox::has_no_responders(reply) {
+            Err(ApiError::Request(RequestError::NoResponders))
+        } else {
+            parse_pub_ack(reply.payload)
         };
         // A core subscriber to the subject may also reply. Its reply is not an acknowledgement.
         if result == Err(ApiError::Malformed) {

@@ -31,9 +31,10 @@ impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let queue = Arc::clone(&self.lease.queue);
-        let stored = match self.lease.store.storage.is_durable() {
-            true => Outcome::Stored,
-            false => Outcome::Accepted,
+        let stored = if self.lease.store.storage.is_durable() {
+            Outcome::Stored
+        } else {
+            Outcome::Accepted
         };
         let mut room = queue.watch_room();
         let mut batch = Vec::new();
@@ -111,9 +112,10 @@ impl QueueSink {
         // A replayed dead letter of this queue already has that topic.
         let origin = envelope.headers.get(QUEUE_HEADER);
         let is_replay = origin == Some(queue.path());
-        let topic = match is_replay {
-            true => envelope.topic.as_str().to_owned(),
-            false => destination_topic(self.route.spec(), envelope)?,
+        let topic = if is_replay {
+            envelope.topic.as_str().to_owned()
+        } else {
+            destination_topic(self.route.spec(), envelope)?
         };
         // Several routes may bring one message of a producer, and none of them is a resend.
         let sequence = envelope

@@ -202,9 +202,10 @@ impl QueueStore<Envelope> for GatewayStore {
                 Outcome::Dropped(cause) => cause == DropCause::Shutdown || stores(&route),
                 _ => true,
             };
-            match acks.iter().any(is_kept) {
-                true => Err(StoreUnavailable.into()),
-                false => Ok(()),
+            if acks.iter().any(is_kept) {
+                Err(StoreUnavailable.into())
+            } else {
+                Ok(())
             }
         })
     }

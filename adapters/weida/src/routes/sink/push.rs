@@ -181,10 +181,7 @@ impl PushState {
     }
 
     const fn capacity(&self) -> usize {
-        match self.is_connected {
-            true => BATCH,
-            false => 0,
-        }
+        if self.is_connected { BATCH } else { 0 }
     }
 
     const fn expects_first_report(&self) -> bool {
@@ -536,9 +533,10 @@ impl PendingReport {
              ack_on = \"receipt\"",
             self.level
         );
-        Err(match self.is_resend {
-            true => SendFailure::Uncertain(reason),
-            false => SendFailure::Final(Outcome::Indeterminate, reason),
+        Err(if self.is_resend {
+            SendFailure::Uncertain(reason)
+        } else {
+            SendFailure::Final(Outcome::Indeterminate, reason)
         })
     }
 

@@ -73,9 +73,10 @@ fn route_demands(
     routes: impl IntoIterator<Item = (RouteId, Vec<Filter>, bool)>,
 ) -> HashMap<RouteId, RouteDemand> {
     let source = |(id, configured, reports_interest): (RouteId, Vec<Filter>, bool)| {
-        let needed = match reports_interest {
-            true => Vec::new(),
-            false => configured.clone(),
+        let needed = if reports_interest {
+            Vec::new()
+        } else {
+            configured.clone()
         };
         (id, RouteDemand { configured, needed })
     };
@@ -165,9 +166,10 @@ impl FilterDemand {
         };
         let now = Instant::now();
         for (filter, unused_since) in subscribed.iter_mut() {
-            match required.contains(filter) {
-                true => *unused_since = None,
-                false => *unused_since = unused_since.or(Some(now)),
+            if required.contains(filter) {
+                *unused_since = None;
+            } else {
+                *unused_since = unused_since.or(Some(now));
             }
         }
         let missing: Vec<_> = required

@@ -248,9 +248,10 @@ impl PullReader<'_, '_> {
     }
 
     fn may_accept(&self, queue: &PullQueue) -> bool {
-        match has_capacity(&self.handle) {
-            true => !queue.unread.is_full(),
-            false => queue.unread.len() < MAX_UNREAD_WHILE_FULL,
+        if has_capacity(&self.handle) {
+            !queue.unread.is_full()
+        } else {
+            queue.unread.len() < MAX_UNREAD_WHILE_FULL
         }
     }
 

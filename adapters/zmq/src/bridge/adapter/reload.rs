@@ -70,9 +70,10 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
             && max_message_bytes(plan.next) <= self.settings.max_message_bytes;
         let routes = [plan.current, plan.next].map(socket_routes);
         let is_pipeline = |routes: &SocketRoutes| routes.is_pipeline(self.settings.pattern);
-        match socket_fits && (routes[0] == routes[1] || routes.iter().all(is_pipeline)) {
-            true => Reload::InPlace,
-            false => Reload::Restart,
+        if socket_fits && (routes[0] == routes[1] || routes.iter().all(is_pipeline)) {
+            Reload::InPlace
+        } else {
+            Reload::Restart
         }
     }
 

@@ -131,9 +131,10 @@ pub(super) fn sink_caps<R: SocketRole>(
         template: sink.topic.clone(),
         fan_out: is_publisher,
         spool: Support::No("ZeroMQ never confirms a message, so none could leave the spool"),
-        unroutable: match is_publisher {
-            true => Unroutable::Filter,
-            false => Unroutable::Retry,
+        unroutable: if is_publisher {
+            Unroutable::Filter
+        } else {
+            Unroutable::Retry
         },
         reports_interest: is_publisher,
         node: graph_node(false, cx),
@@ -162,9 +163,10 @@ fn check_common_keys<R: SocketRole>(
     let pattern = instance.options.pattern;
     let socket = describe_socket(&instance.options);
     if pattern.is_source() != is_source && !pattern.is_duplex() {
-        let (problem, other_end, patterns) = match is_source {
-            true => ("only sends", "to", "`sub`, `pull` or `router`"),
-            false => ("only receives", "from", "`pub`, `push` or `dealer`"),
+        let (problem, other_end, patterns) = if is_source {
+            ("only sends", "to", "`sub`, `pull` or `router`")
+        } else {
+            ("only receives", "from", "`pub`, `push` or `dealer`")
         };
         report!(out, error "E048" at name_location(section),
             "`{name}` is {socket}, which {problem}";
@@ -198,9 +200,12 @@ fn parse_frames(
         Some(_) | None => {}
     }
     let list = FrameList::parse(frames.iter().map(String::as_str));
-    let list = list.and_then(|list| match is_source {
-        true => list.check_readable().map(|()| list),
-        false => Ok(list),
+    let list = list.and_then(|list| {
+        if is_source {
+            list.check_readable().map(|()| list)
+        } else {
+            Ok(list)
+        }
     });
     if let Err(error) = &list {
         report!(out, error "E036" at location, "{error}";
@@ -244,9 +249,10 @@ fn graph_node<R: SocketRole>(is_source: bool, cx: &EndContext<'_, ZmqAdapter<R>>
     let pattern = instance.options.pattern;
     let is_two_way = pattern.has_requests() || pattern.is_duplex();
     let is_from_listener = (R::KIND == RoleKind::Listener) != is_source;
-    GraphNode::Local(match is_two_way && is_from_listener {
-        true => format!("zmq/{name}/out"),
-        false => format!("zmq/{name}"),
+    GraphNode::Local(if is_two_way && is_from_listener {
+        format!("zmq/{name}/out")
+    } else {
+        format!("zmq/{name}")
     })
 }
 

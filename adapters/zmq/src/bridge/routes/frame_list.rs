@@ -266,9 +266,10 @@ fn read_frame(
         }
         parts = later;
     }
-    match frame.is_empty() {
-        true => Ok(()),
-        false => Err(FrameError::MissingText(last_text.into())),
+    if frame.is_empty() {
+        Ok(())
+    } else {
+        Err(FrameError::MissingText(last_text.into()))
     }
 }
 
@@ -379,9 +380,10 @@ impl Format {
             Self::Integer { bytes, .. } if frame.len() != bytes => None,
             Self::Integer { is_big_endian, .. } => {
                 let shift_in = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
-                let number = match is_big_endian {
-                    true => frame.iter().fold(0, shift_in),
-                    false => frame.iter().rev().fold(0, shift_in),
+                let number = if is_big_endian {
+                    frame.iter().fold(0, shift_in)
+                } else {
+                    frame.iter().rev().fold(0, shift_in)
                 };
                 Some(number.to_string().into())
             }

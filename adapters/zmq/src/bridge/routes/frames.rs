@@ -218,9 +218,10 @@ impl FrameLayout {
 
     /// Extracts the payload of a ZeroMQ reply.
     pub(crate) fn read_reply(&self, frames: &[Bytes]) -> Result<ParsedMessage, FrameError> {
-        match self.is_transparent() {
-            true => self.read(frames, None),
-            false => Self::Single.read(frames, None),
+        if self.is_transparent() {
+            self.read(frames, None)
+        } else {
+            Self::Single.read(frames, None)
         }
     }
 }

@@ -150,9 +150,12 @@ pub(super) fn start(
         recorder: recorder.clone(),
     };
     let is_retained = |device: usize| device.is_multiple_of(3) && device < 150;
-    let topic = |device| match is_retained(device) {
-        true => format!("plant/state/{device}"),
-        false => format!("plant/data/{device}"),
+    let topic = |device| {
+        if is_retained(device) {
+            format!("plant/state/{device}")
+        } else {
+            format!("plant/data/{device}")
+        }
     };
     for device in 0..plan.devices {
         let mut flows = vec![

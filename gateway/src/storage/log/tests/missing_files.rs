@@ -64,9 +64,10 @@ async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
         let store = crate::storage::log::open(&settings, &metrics).unwrap();
         put(&*store, "lost", 5 << 20).await.unwrap();
         put(&*store, "kept", 1).await.unwrap();
-        match deletes_folder {
-            true => fs::remove_dir_all(&settings.path).unwrap(),
-            false => fs::remove_file(&files(&settings.path, ".log")[0]).unwrap(),
+        if deletes_folder {
+            fs::remove_dir_all(&settings.path).unwrap();
+        } else {
+            fs::remove_file(&files(&settings.path, ".log")[0]).unwrap();
         }
         let is_reported = || errors(&metrics, "missing") > 0.0 && errors(&metrics, "corrupt") > 0.0;
         assert!(eventually(is_reported, TIMEOUT).await);

@@ -66,9 +66,10 @@ async fn consume(args: &ConsumeArgs, consumer: &QueueConsumer) -> Result<(), Cli
     let mut needs_hint = !args.dial.json && args.name.is_none();
     let mut printed = 0;
     while args.count.is_none_or(|count| printed < count) {
-        let received = match std::mem::take(&mut needs_hint) {
-            true => timeout(HINT_DELAY, consumer.recv()).await,
-            false => Ok(consumer.recv().await),
+        let received = if std::mem::take(&mut needs_hint) {
+            timeout(HINT_DELAY, consumer.recv()).await
+        } else {
+            Ok(consumer.recv().await)
         };
         match received {
             Ok(Ok(message)) => {

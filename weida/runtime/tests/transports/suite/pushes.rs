@@ -310,9 +310,12 @@ async fn unread_subscription_events_apply_backpressure(transport: Transport) {
     with_timeout(subscriber.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    let toggle_subscription = async |is_subscribed: bool| match is_subscribed {
-        false => subscriber.subscribe("a").await.unwrap(),
-        true => subscriber.unsubscribe("a").await.unwrap(),
+    let toggle_subscription = async |is_subscribed: bool| {
+        if is_subscribed {
+            subscriber.unsubscribe("a").await.unwrap()
+        } else {
+            subscriber.subscribe("a").await.unwrap()
+        }
     };
     let mut written = 0;
     while written < 50 && !stays_pending(toggle_subscription(written % 2 == 1)).await {

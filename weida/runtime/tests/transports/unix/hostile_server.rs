@@ -454,9 +454,10 @@ async fn incompatible_or_invalid_hello_fails_the_connect() {
         })
         .await;
         let error = connected.unwrap_err();
-        let expected = match is_violation {
-            true => matches!(error, Error::Protocol(_)),
-            false => matches!(error, Error::Negotiation(_)),
+        let expected = if is_violation {
+            matches!(error, Error::Protocol(_))
+        } else {
+            matches!(error, Error::Negotiation(_))
         };
         assert!(expected, "{bad:02x?}: {error}");
         server.assert_closed().await;

@@ -26,9 +26,10 @@ impl ExchangePublisher {
 
     /// Returns the exchange to publish `envelope` to.
     pub(super) fn exchange<'a>(&'a self, envelope: &'a Envelope) -> &'a str {
-        match self.keeps_exchange() {
-            true => envelope.headers.get(EXCHANGE).unwrap_or_default(),
-            false => &self.config.exchange,
+        if self.keeps_exchange() {
+            envelope.headers.get(EXCHANGE).unwrap_or_default()
+        } else {
+            &self.config.exchange
         }
     }
 

@@ -134,11 +134,11 @@ impl<'a> PublishSession<'a> {
             .inspect(|message| self.sink.suspects_poison_message |= is_lost && message.is_resent);
         let requests = self.replies.iter_mut().flat_map(ReplyConsumer::drain);
         let unknown = in_flight.map(|message| message.id).chain(requests);
-        match is_lost {
-            true => self
-                .completed
-                .extend(unknown.map(|id| (id, Outcome::Indeterminate))),
-            false => self.sink.handle.interrupt(unknown),
+        if is_lost {
+            self.completed
+                .extend(unknown.map(|id| (id, Outcome::Indeterminate)));
+        } else {
+            self.sink.handle.interrupt(unknown);
         }
         let unsent = self.unsent.drain(..);
         self.completed
@@ -205,13 +205,15 @@ impl<'a> PublishSession<'a> {
 
     /// Returns how many more deliveries can be sent now.
     fn capacity(&self) -> usize {
-        let window = match self.sink.pacing.is_serial() {
-            true => 1,
-            false => self.sink.config.in_flight,
+        let window = if self.sink.pacing.is_serial() {
+            1
+        } else {
+            self.sink.config.in_flight
         };
-        match self.unsent.is_empty() {
-            true => window.saturating_sub(self.confirms.len()),
-            false => 0,
+        if self.unsent.is_empty() {
+            window.saturating_sub(self.confirms.len())
+        } else {
+            0
         }
     }
 
@@ -390,9 +392,10 @@ impl<'a> PublishSession<'a> {
         if message.correlation_id.is_some() {
             return;
         }
-        let mut outcome = match sink.config.stored && message.is_persistent {
-            true => Outcome::Stored,
-            false => Outcome::Accepted,
+        let mut outcome = if sink.config.stored && message.is_persistent {
+            Outcome::Stored
+        } else {
+            Outcome::Accepted
         };
         if sink.config.route.is_request {
             // The route expects no replies, so the requester gets an empty one.

@@ -376,10 +376,11 @@ impl<'a> ConsumeSession<'a> {
     async fn requeue(&mut self) -> Result<(), ClientError> {
         self.to_requeue.sort_unstable();
         for tag in self.to_requeue.drain(..) {
-            match self.is_stream {
+            if self.is_stream {
                 // The next consumer reads it again.
-                true => self.channel.ack(tag, false).await?,
-                false => self.channel.nack(tag, true).await?,
+                self.channel.ack(tag, false).await?;
+            } else {
+                self.channel.nack(tag, true).await?;
             }
             self.unacked.nacked(tag);
             self.source.metrics.nacked.inc();
@@ -426,8 +427,9 @@ fn poll_batch(
             None => return Poll::Ready(Ok(false)),
         }
     }
-    match out.is_empty() {
-        true => Poll::Pending,
-        false => Poll::Ready(Ok(true)),
+    if out.is_empty() {
+        Poll::Pending
+    } else {
+        Poll::Ready(Ok(true))
     }
 }

@@ -94,9 +94,10 @@ fn link_ended(
         // Attaching again would steal the link back, and the two would alternate forever.
         return Ok(ServeEnd::Halted);
     }
-    set_state(match needs_operator(cause) {
-        true => ConnectionState::Failed(reason.into()),
-        false => ConnectionState::Reconnecting(reason.into()),
+    set_state(if needs_operator(cause) {
+        ConnectionState::Failed(reason.into())
+    } else {
+        ConnectionState::Reconnecting(reason.into())
     });
     result
 }

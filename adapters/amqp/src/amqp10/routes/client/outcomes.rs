@@ -197,9 +197,10 @@ mod tests {
                 description: Some(description.into()),
             };
             assert_eq!(rejected(&error, "orders"), *expected, "{error:?}");
-            let cause = match [&waits, &full].contains(&expected) {
-                true => EndCause::Outage,
-                false => EndCause::Message(expected.clone()),
+            let cause = if [&waits, &full].contains(&expected) {
+                EndCause::Outage
+            } else {
+                EndCause::Message(expected.clone())
             };
             for ended in [ClientError::Detached, ClientError::Closed] {
                 assert_eq!(

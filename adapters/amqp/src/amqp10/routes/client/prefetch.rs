@@ -52,9 +52,10 @@ impl MessageLock {
     fn new(remaining: Duration, unsettled: usize, now: Instant) -> Self {
         Self {
             arrived_at: now,
-            duration: match PLAUSIBLE_LOCKS.contains(&remaining) {
-                true => remaining,
-                false => SHORT_LOCK,
+            duration: if PLAUSIBLE_LOCKS.contains(&remaining) {
+                remaining
+            } else {
+                SHORT_LOCK
             },
             depth: u32::try_from(unsettled + 1).unwrap_or(u32::MAX),
         }

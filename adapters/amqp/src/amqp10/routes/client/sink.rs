@@ -265,9 +265,10 @@ impl SendingLink<'_> {
 
     /// Returns how many messages the link and the socket can accept now.
     fn credit(&self, connection: &mut BrokerConnection) -> usize {
-        match connection.has_output_capacity() && connection.machine().has_window(self.link) {
-            true => connection.machine().credit(self.link) as usize,
-            false => 0,
+        if connection.has_output_capacity() && connection.machine().has_window(self.link) {
+            connection.machine().credit(self.link) as usize
+        } else {
+            0
         }
     }
 
@@ -296,9 +297,10 @@ impl SendingLink<'_> {
             let address = &self.writer.config.address;
             let reason = format!("address {address:?}: the broker is not granting link credit");
             self.writer.metrics.set_blocked(is_blocked, now);
-            self.writer.set_state(match is_blocked {
-                true => ConnectionState::Reconnecting(reason.into()),
-                false => ConnectionState::Connected,
+            self.writer.set_state(if is_blocked {
+                ConnectionState::Reconnecting(reason.into())
+            } else {
+                ConnectionState::Connected
             });
         }
         blocked_at.filter(|_| !is_blocked)
@@ -401,18 +403,20 @@ impl SendingLink<'_> {
         if state == Some(&DeliveryState::Accepted) {
             // A request is completed by its reply.
             if sent.correlation.is_none() {
-                let outcome = match config.to.is_durable() && sent.is_durable {
-                    true => Outcome::Stored,
-                    false => Outcome::Accepted,
+                let outcome = if config.to.is_durable() && sent.is_durable {
+                    Outcome::Stored
+                } else {
+                    Outcome::Accepted
                 };
-                let outcome = match config.route.is_request {
+                let outcome = if config.route.is_request {
                     // Without a reply address, the requester gets an empty reply with the
                     // acknowledgement level that the request reached.
-                    true => Outcome::Reply(Box::new(Reply {
+                    Outcome::Reply(Box::new(Reply {
                         achieved: outcome.reached(),
                         ..Reply::default()
-                    })),
-                    false => outcome,
+                    }))
+                } else {
+                    outcome
                 };
                 self.completed.push((sent.delivery.id, outcome));
             }

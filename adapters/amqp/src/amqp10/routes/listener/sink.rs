@@ -283,11 +283,10 @@ impl OutgoingAddress {
         let receivers = queue.receivers.len();
         // A fan-out without receivers is not an outage.
         self.completer
-            .set_state(match receivers > 0 || self.config.fans_out {
-                true => ConnectionState::Connected,
-                false => {
-                    ConnectionState::Reconnecting(self.reason("no receiver is attached").into())
-                }
+            .set_state(if receivers > 0 || self.config.fans_out {
+                ConnectionState::Connected
+            } else {
+                ConnectionState::Reconnecting(self.reason("no receiver is attached").into())
             });
         self.completer.set_has_consumers(receivers > 0);
         // Competing receivers overtake each other.

@@ -223,9 +223,10 @@ impl IncomingLinks {
         }
         let admitted = poll_fn(|cx| {
             self.poll_orphans(cx);
-            match self.orphans.is_empty() {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            if self.orphans.is_empty() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
         });
         // On timeout, dropping the handles counts their remaining backlog as dropped.
@@ -264,9 +265,10 @@ impl IncomingLinks {
                 });
             }
         }
-        match has_changed || !self.settled.is_empty() {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if has_changed || !self.settled.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 

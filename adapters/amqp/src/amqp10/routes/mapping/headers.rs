@@ -83,9 +83,10 @@ impl PropertyMapper<'_> {
             }
         }
         for (name, value) in entries(&message.footer, &mut dropped.others) {
-            match is_forwarded(name) {
-                true => self.push(headers, &format!("{FOOTER_PREFIX}{name}"), value)?,
-                false => dropped.reserved += 1,
+            if is_forwarded(name) {
+                self.push(headers, &format!("{FOOTER_PREFIX}{name}"), value)?;
+            } else {
+                dropped.reserved += 1;
             }
         }
         // This section is addressed to the gateway, as the next hop. [AMQP10 3.2.2]

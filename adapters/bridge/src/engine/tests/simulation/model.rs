@@ -692,9 +692,10 @@ impl Simulation {
     fn sink_state(&self) -> SinkState {
         let any = self.consumers.contains(&Consumer::Present) && !self.settings.fixed_destination;
         SinkState {
-            connection: match self.connected {
-                true => ConnectionState::Connected,
-                false => ConnectionState::Reconnecting("down".into()),
+            connection: if self.connected {
+                ConnectionState::Connected
+            } else {
+                ConnectionState::Reconnecting("down".into())
             },
             has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverSpooled))
                 .filter(|_| !self.is_broker),

@@ -82,9 +82,10 @@ impl<I: PublishHandlerFactory> ServedConnection<I> {
         if let Poll::Ready(close_reason) = driver.poll(cx) {
             return Poll::Ready((driver, close_reason));
         }
-        self.0 = Some(match driver.is_idle() {
-            true => DriverState::Idle(Box::new(driver.into_idle())),
-            false => DriverState::Active(driver),
+        self.0 = Some(if driver.is_idle() {
+            DriverState::Idle(Box::new(driver.into_idle()))
+        } else {
+            DriverState::Active(driver)
         });
         Poll::Pending
     }

@@ -69,9 +69,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && !is_held_back
             && read.saturating_sub(bytes) < bytes / MIN_GROWTH
         {
-            return match self.now < since + STALL_TIMEOUT {
-                true => Ok(()),
-                false => self.close_if_memory_is_scarce(),
+            return if self.now < since + STALL_TIMEOUT {
+                Ok(())
+            } else {
+                self.close_if_memory_is_scarce()
             };
         }
         self.unfinished = Some(UnfinishedPacket {

@@ -136,9 +136,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         self.acks.queue.expect(serial, routes);
         // A 3.1.1 client would resend a refused message, and each copy would be a dead letter.
-        match self.is_v5() {
-            true => PublishVerdict::Refused(rejection),
-            false => PublishVerdict::Accepted,
+        if self.is_v5() {
+            PublishVerdict::Refused(rejection)
+        } else {
+            PublishVerdict::Accepted
         }
     }
 
@@ -376,9 +377,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if self.is_v5() {
             return Ok(());
         }
-        let action = match rejection.keeps_connection {
-            true => V3DenyAction::Drop,
-            false => self.server.config.options.v3_deny_action,
+        let action = if rejection.keeps_connection {
+            V3DenyAction::Drop
+        } else {
+            self.server.config.options.v3_deny_action
         };
         match (action, pending) {
             // A QoS 0 publish is dropped, as with MQTT 5.

@@ -36,9 +36,10 @@ impl SubscriberProgress {
     }
 
     const fn timeout(&self) -> Duration {
-        match self.has_recovered {
-            true => SLOW_STALL_TIMEOUT,
-            false => STALL_TIMEOUT,
+        if self.has_recovered {
+            SLOW_STALL_TIMEOUT
+        } else {
+            STALL_TIMEOUT
         }
     }
 }

@@ -99,10 +99,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
         }
-        let expiry_secs = match is_new && !has_permission {
+        let expiry_secs = if is_new && !has_permission {
             // An offline session could not be evicted.
-            true => 0,
-            false => server.session_expiry(server.requested_expiry(connect), principal),
+            0
+        } else {
+            server.session_expiry(server.requested_expiry(connect), principal)
         };
         // Do not start a session that cannot be persisted. With a full store, existing sessions may
         // still resume and drain their messages.

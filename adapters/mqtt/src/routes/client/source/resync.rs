@@ -59,10 +59,13 @@ impl SourceResync {
             Novelty::Unchanged => Forwarding::Skip,
             // As a live message, this would be filtered as an echo, although its origin may have
             // lost it.
-            Novelty::New | Novelty::Uncertain if is_routed() => match self.is_mirror() {
-                true => Forwarding::Resent,
-                false => Forwarding::Live,
-            },
+            Novelty::New | Novelty::Uncertain if is_routed() => {
+                if self.is_mirror() {
+                    Forwarding::Resent
+                } else {
+                    Forwarding::Live
+                }
+            }
             Novelty::Uncertain if self.requests.is_some() => Forwarding::Resent,
             Novelty::New | Novelty::Uncertain => Forwarding::Live,
         }

@@ -38,18 +38,20 @@ impl CopySummary {
             dropped: full + dropped,
         };
         if stored > 0 || self.retained {
-            return Ok(match self.durable {
-                true => Outcome::Stored,
-                false => Outcome::Accepted,
+            return Ok(if self.durable {
+                Outcome::Stored
+            } else {
+                Outcome::Accepted
             });
         }
         if status.any_acked() {
             return Ok(Outcome::Receipt);
         }
         if status.any_lost() && !status.is_open() {
-            let outcome = match self.reliable {
-                true => Outcome::Unavailable,
-                false => Outcome::Indeterminate,
+            let outcome = if self.reliable {
+                Outcome::Unavailable
+            } else {
+                Outcome::Indeterminate
             };
             return Err((outcome, "the subscriber left before it acknowledged"));
         }
@@ -65,12 +67,13 @@ impl CopySummary {
             return Err((Outcome::Refused(Refusal::Rejected), problem));
         }
         if full + dropped > 0 {
-            let outcome = match self.reliable {
-                true => Outcome::Unavailable,
-                false => Outcome::Published {
+            let outcome = if self.reliable {
+                Outcome::Unavailable
+            } else {
+                Outcome::Published {
                     copies: 0,
                     dropped: full + dropped,
-                },
+                }
             };
             return Err((outcome, "the subscriber's queue is full"));
         }

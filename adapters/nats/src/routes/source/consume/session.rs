@@ -241,9 +241,10 @@ impl<'a> ConsumerSession<'a> {
                 );
             }
             for seq in unfinished {
-                match consumer.is_at_most_once {
-                    true => consumer.pending.acknowledge(seq, AckKind::Ack),
-                    false => consumer.pending.mark_returned(seq),
+                if consumer.is_at_most_once {
+                    consumer.pending.acknowledge(seq, AckKind::Ack)
+                } else {
+                    consumer.pending.mark_returned(seq)
                 }
             }
         }

@@ -49,9 +49,10 @@ async fn next_change(
 ) -> Result<Option<StoredMessage>, ApiError> {
     while let Some(change) = next_message(api, stream, revision + 1, filter.as_str()).await? {
         revision = change.revision;
-        let last = match only_last {
-            true => last_message(api, stream, &change.subject).await?,
-            false => None,
+        let last = if only_last {
+            last_message(api, stream, &change.subject).await?
+        } else {
+            None
         };
         if last.is_none_or(|last| last.revision == revision) {
             return Ok(Some(change));

@@ -96,9 +96,10 @@ impl RouteOutput {
         };
         let adds_topic =
             needs_topic && self.config.frames == FrameLayout::Auto && !shape.has_topic();
-        let topic = match adds_topic || shape.has_topic() || self.config.frames.has_topic() {
-            true => self.topic(envelope)?,
-            false => Bytes::new(),
+        let topic = if adds_topic || shape.has_topic() || self.config.frames.has_topic() {
+            self.topic(envelope)?
+        } else {
+            Bytes::new()
         };
         let frames = match &self.config.frames {
             FrameLayout::List(list) => list.write(envelope, &topic),

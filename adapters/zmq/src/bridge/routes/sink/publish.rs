@@ -197,9 +197,10 @@ impl PubSink {
                 !sink.config.feeds_wait && delivery.envelope.headers.get(FEED_HEADER).is_some();
             let is_allowed = |peer: &PeerInfo| PeerLogin::may_receive(peer, frames.first());
             let blocks_when_full = sink.config.blocks_when_full && !is_live;
-            let published = match waiting_keys.contains(&delivery.key) {
-                true => Err(Error::Again),
-                false => core.publish_counted(&frames, blocks_when_full, is_allowed),
+            let published = if waiting_keys.contains(&delivery.key) {
+                Err(Error::Again)
+            } else {
+                core.publish_counted(&frames, blocks_when_full, is_allowed)
             };
             match published {
                 Ok(copies) if is_live && copies.queued == 0 && copies.dropped == 0 => {

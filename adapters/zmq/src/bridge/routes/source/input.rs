@@ -218,9 +218,10 @@ impl RouteInput {
         let mut envelope = Envelope::new(self.topic(&topic)?, payload, now);
         envelope.content_type = content_type;
         envelope.trace = trace;
-        envelope.headers = match self.config.frames.is_transparent() {
-            true => self.shape_headers[shape as usize].clone(),
-            false => mark_feed(headers, &self.config),
+        envelope.headers = if self.config.frames.is_transparent() {
+            self.shape_headers[shape as usize].clone()
+        } else {
+            mark_feed(headers, &self.config)
         };
         if self.config.keeps_total_order {
             envelope.ordering_key = Some(Bytes::new());
@@ -273,9 +274,10 @@ impl RouteInput {
         let topic = Topic::new(self.config.topic_separator.syntax(), &*name);
         let mut envelope = Envelope::new(topic, payload, now);
         envelope.content_type = parsed.content_type;
-        envelope.headers = match self.config.frames.is_transparent() {
-            true => self.shape_headers[parsed.shape as usize].clone(),
-            false => parsed.headers,
+        envelope.headers = if self.config.frames.is_transparent() {
+            self.shape_headers[parsed.shape as usize].clone()
+        } else {
+            parsed.headers
         };
         envelope.session = Some(Arc::clone(&peer.session));
         envelope

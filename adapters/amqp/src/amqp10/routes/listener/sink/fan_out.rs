@@ -29,9 +29,10 @@ impl OutgoingAddress {
                 let mut dropped = 0;
                 self.copies.lock().retain(|receiver| {
                     if receiver.matches(&self.config.address, &message.subject) {
-                        match receiver.try_send(&message) {
-                            true => copies += 1,
-                            false => dropped += usize::from(!receiver.is_closed()),
+                        if receiver.try_send(&message) {
+                            copies += 1;
+                        } else {
+                            dropped += usize::from(!receiver.is_closed());
                         }
                     }
                     !receiver.is_closed()

@@ -76,9 +76,10 @@ impl Subscriber {
     /// of a full connection does not start another.
     fn full_since(&self, waker: &Waker) -> Option<Instant> {
         let budget = &mut *self.budget.lock();
-        let since = match budget.bytes >= MAX_CONNECTION_BYTES {
-            true => *budget.full_since.get_or_insert_with(Instant::now),
-            false => (self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES).then(Instant::now)?,
+        let since = if budget.bytes >= MAX_CONNECTION_BYTES {
+            *budget.full_since.get_or_insert_with(Instant::now)
+        } else {
+            (self.held_bytes.load(Relaxed) >= MAX_BUFFERED_BYTES).then(Instant::now)?
         };
         // Unlike `will_wake`, this has no false negatives, which would grow the list.
         if !budget.wakers.iter().any(|it| it.data() == waker.data()) {
