@@ -254,8 +254,10 @@ impl StreamPosition {
             match self.phase {
                 Phase::ReadingTail { highest } if message.offset < known.offset => {
                     let is_progress = message.offset > highest;
-                    let deadline = deadline.filter(|_| !is_progress);
-                    self.deadline = deadline.or_else(|| Some(now + known.check_timeout()));
+                    self.deadline = match deadline {
+                        Some(deadline) if !is_progress => Some(deadline),
+                        _ => Some(now + known.check_timeout()),
+                    };
                     let highest = highest.max(message.offset);
                     self.phase = Phase::ReadingTail { highest };
                     return Verdict::Skip;

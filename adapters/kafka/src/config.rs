@@ -162,8 +162,8 @@ impl SinkConfig {
         let mut example = String::new();
         let mut depth = 0_usize;
         for symbol in template.chars() {
-            depth += usize::from(symbol == '{');
             match symbol {
+                '{' => depth += 1,
                 '}' if depth > 0 => {
                     depth -= 1;
                     example.push('x');

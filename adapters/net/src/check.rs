@@ -46,7 +46,10 @@ pub fn broker(
     }
     let is_proxy_remote = proxy(config, section, out).is_some_and(|url| !url.is_loopback());
     let exposed = (urls.iter()).find(|url| !url.tls && (is_proxy_remote || !url.is_loopback()));
-    if let Some(url) = exposed.filter(|_| has_password && !config.allow_plaintext_password) {
+    if has_password
+        && !config.allow_plaintext_password
+        && let Some(url) = exposed
+    {
         report!(out, error "E023" at section.value("url"),
             "the password would be sent to {} in clear text", url.host;
             help: "start the URL with {secure}:// and use the TLS port, or add \

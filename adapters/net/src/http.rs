@@ -151,8 +151,10 @@ impl HttpClient {
         let options = Arc::new(options);
         let mut origin = endpoint.origin();
         let pool = Pool::new(&endpoint, &options);
-        let authority = origin.authority().filter(|_| !options.http2);
-        let host = authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok());
+        let host = match origin.authority() {
+            Some(authority) if !options.http2 => HeaderValue::from_str(authority.as_str()).ok(),
+            _ => None,
+        };
         if host.is_some() && pool.connector.forwarding_proxy().is_none() {
             // The pool does not send this origin, but hashes it bytewise several times per request.
             origin = Uri::from_static("http://a");
@@ -422,8 +424,10 @@ fn classify(error: &legacy::Error) -> HttpError {
         .with_detail(detail),
     };
     // hyper reports a request as canceled only if it has not started to write it.
-    let is_unsent = protocol_error.is_some_and(hyper::Error::is_canceled);
-    let Some(connected) = error.connect_info().filter(|_| !is_unsent) else {
+    if protocol_error.is_some_and(hyper::Error::is_canceled) {
+        return HttpError::Connect(cause);
+    }
+    let Some(connected) = error.connect_info() else {
         return HttpError::Connect(cause);
     };
     let mut extras = Extensions::new();

@@ -327,8 +327,10 @@ impl PoolState {
 
     /// Returns the earliest time of the next attempt.
     fn due_at(&self) -> Instant {
+        if self.redirect.is_some() {
+            return self.retry_at;
+        }
         let first = self.servers.iter().map(|server| server.not_before).min();
-        let first = first.filter(|_| self.redirect.is_none());
         first.map_or(self.retry_at, |first| first.max(self.retry_at))
     }
 

@@ -68,13 +68,15 @@ impl Adapter for WeidaAdapter {
                 "{path:?} is not a weida path: {error}";
                 help: "write a path that starts with `/`: `acl_query_path = \"/may-i\"`");
         }
+        let principal = if instance.options.require_client_identity {
+            PrincipalKind::Peer
+        } else {
+            PrincipalKind::Anonymous
+        };
         InstanceCaps {
             addresses: Vec::from_iter(Bind::check(&instance.common.bind, false, section, out)),
             is_udp: true,
-            principals: vec![match instance.options.require_client_identity {
-                true => PrincipalKind::Peer,
-                false => PrincipalKind::Anonymous,
-            }],
+            principals: vec![principal],
             ..InstanceCaps::default()
         }
     }
@@ -248,12 +250,13 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
         })
     });
     let sources = spec.sources.iter().filter_map(|source| {
+        let path = source.config.path()?;
+        if is_inlet(spec, &source.spec.route.id) {
+            return None;
+        }
         Some(BoundEnd {
             route: &source.spec.route.name,
-            path: source
-                .config
-                .path()
-                .filter(|_| !is_inlet(spec, &source.spec.route.id))?,
+            path,
             pattern: source.config.pattern,
             section: &source.section,
         })

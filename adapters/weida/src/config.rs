@@ -111,11 +111,12 @@ fn is_url(address: &str) -> bool {
 
 impl SourceConfig {
     pub(crate) fn pattern(&self) -> SourcePattern {
-        self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
-            true if self.subscription.is_some() => SourcePattern::Queue,
-            true => SourcePattern::Subscribe,
-            false => SourcePattern::Pull,
-        })
+        match self.pattern {
+            Some(pattern) => pattern,
+            None if !is_url(&self.weida) => SourcePattern::Pull,
+            None if self.subscription.is_some() => SourcePattern::Queue,
+            None => SourcePattern::Subscribe,
+        }
     }
 
     /// Returns the path that the source binds, if it binds one.

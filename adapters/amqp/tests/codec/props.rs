@@ -19,7 +19,8 @@ proptest! {
         for (index, performative) in performatives.iter().enumerate() {
             performative.encode(u16::try_from(index).unwrap(), &[], &mut wire);
         }
-        let (mut decoded, mut input) = (Vec::new(), BytesMut::new());
+        let mut decoded = Vec::new();
+        let mut input = BytesMut::new();
         let mut cuts = cuts.iter().cycle();
         while !wire.is_empty() {
             let cut = (*cuts.next().unwrap()).min(wire.len());

@@ -62,7 +62,10 @@ pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUr
         (URLS.parse(other).ok()? == *origin).then_some(target)?
     };
     let is_absolute_path = target.starts_with('/') && !target.starts_with("//");
-    target.try_into().ok().filter(|_| is_absolute_path)
+    if !is_absolute_path {
+        return None;
+    }
+    target.try_into().ok()
 }
 
 /// Describes an unsuccessful response with its status and the start of its body.
@@ -76,16 +79,16 @@ pub(crate) fn describe(
     let location = fields.get(LOCATION).and_then(|value| value.to_str().ok());
     let body = secrets.redact(&String::from_utf8_lossy(body.trim_ascii()));
     // Writing to a string cannot fail.
-    let _: std::fmt::Result = match location.filter(|_| status.is_redirection()) {
-        Some(location) => {
+    let _: std::fmt::Result = match location {
+        Some(location) if status.is_redirection() => {
             let without_query = location.split('?').next().unwrap_or_default();
             let location = secrets.redact(without_query);
             let location = Untrusted(&location);
             write!(text, " to {location:?}; correct `url` or `path`")
         }
         // An HTML page only repeats the status.
-        None if body.is_empty() || body.starts_with('<') => Ok(()),
-        None => write!(text, ": {:?}", Untrusted(&body)),
+        _ if body.is_empty() || body.starts_with('<') => Ok(()),
+        _ => write!(text, ": {:?}", Untrusted(&body)),
     };
     text
 }

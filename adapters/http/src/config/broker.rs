@@ -278,7 +278,11 @@ impl SinkConfig {
         let path = self.path.as_deref()?;
         let mut depth = 0;
         let query = path.bytes().position(|byte| {
-            depth += i32::from(byte == b'{') - i32::from(byte == b'}');
+            match byte {
+                b'{' => depth += 1,
+                b'}' => depth -= 1,
+                _ => {}
+            }
             byte == b'?' && depth == 0
         });
         Some(query.map_or((path, ""), |at| (&path[..at], &path[at + 1..])))

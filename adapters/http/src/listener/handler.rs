@@ -160,7 +160,9 @@ impl Connection {
         if !verifiers().all(|verifier| verifier.verify(&head.headers, &payload)) {
             return Err(RequestError::Signature);
         }
-        if let Some(coding) = coding.filter(|_| !payload.is_empty()) {
+        if let Some(coding) = coding
+            && !payload.is_empty()
+        {
             let limit = settings.max_body_bytes();
             payload = (self.decompress(coding, payload, limit, session, &mut memory)).await?;
         }

@@ -160,7 +160,9 @@ impl Connection {
     ) -> Result<Identity, LoginFailure> {
         let config = &settings.config;
         for method in &config.auth {
-            if let Some(credentials) = credentials.filter(|_| method.uses_password()) {
+            if let Some(credentials) = credentials
+                && method.uses_password()
+            {
                 let malformed = LoginError::Denied("`Authorization` is not Basic or Bearer");
                 let (user, password) = credentials.as_ref().ok_or(malformed)?;
                 let login = Login {
@@ -286,17 +288,15 @@ impl Connection {
             ..Rejection::new(&listener.name, RefusedOp::Connect, cause.as_str())
         });
         let mut response = response::closing(response::text(status, text));
-        let methods = settings
-            .config
-            .auth
-            .iter()
-            .filter(|_| status == StatusCode::UNAUTHORIZED);
-        for method in methods.filter(|method| method.uses_password()) {
-            let challenge = HeaderValue::from_static(match method {
-                AuthMethod::Jwt => r#"Bearer realm="weida-gateway""#,
-                _ => r#"Basic realm="weida-gateway", charset="UTF-8""#,
-            });
-            response.headers_mut().append(WWW_AUTHENTICATE, challenge);
+        if status == StatusCode::UNAUTHORIZED {
+            let methods = settings.config.auth.iter();
+            for method in methods.filter(|method| method.uses_password()) {
+                let challenge = HeaderValue::from_static(match method {
+                    AuthMethod::Jwt => r#"Bearer realm="weida-gateway""#,
+                    _ => r#"Basic realm="weida-gateway", charset="UTF-8""#,
+                });
+                response.headers_mut().append(WWW_AUTHENTICATE, challenge);
+            }
         }
         Box::new(response)
     }

@@ -176,11 +176,13 @@ impl ListenerState {
     pub(crate) fn open_session(self: &Arc<Self>, principal: &Principal) -> Option<SessionSlot> {
         let settings = self.settings();
         let (total, by_principal) = &mut *self.sessions.lock();
-        let own = by_principal
-            .get(principal)
-            .filter(|_| !principal.is_anonymous());
+        let principal_limit = settings.limits.max_sessions_per_principal.get();
+        let is_principal_at_limit = !principal.is_anonymous()
+            && by_principal
+                .get(principal)
+                .is_some_and(|own| *own >= principal_limit);
         if *total >= max_sessions(&settings.config)
-            || own.is_some_and(|own| *own >= settings.limits.max_sessions_per_principal.get())
+            || is_principal_at_limit
             || self.process.pressure.refuses_sessions()
         {
             return None;

@@ -229,10 +229,8 @@ impl RouteSink {
             self.paused_until = self.paused_until.max(Some(Instant::now() + pause));
             self.return_unsent(&failure.reason);
         }
-        if let Some(disconnect) = failure
-            .disconnect
-            .as_ref()
-            .filter(|_| self.stopping.is_none())
+        if let Some(disconnect) = &failure.disconnect
+            && self.stopping.is_none()
         {
             self.handle.set_state(disconnect.route_state(url));
             self.stop(disconnect.clone());

@@ -76,7 +76,8 @@ impl RouteSource {
         let mut handle = self.handle.fork();
         let session = envelope.session.as_ref();
         let principal = session.and_then(|session| session.principal.clone());
-        if let Some(principal) = principal.filter(|_| self.route.add_client_headers)
+        if self.route.add_client_headers
+            && let Some(principal) = principal
             && let Err(error) = envelope
                 .headers
                 .push("gateway.principal", principal.as_str())
@@ -85,8 +86,10 @@ impl RouteSource {
             return (response::text(status, error), false);
         }
         handle.push(Some(0), envelope);
-        let limit = self.route.timeout.filter(|_| self.route.is_request);
-        let limit = ROUTE_TIMEOUT + limit.unwrap_or_default();
+        let mut limit = ROUTE_TIMEOUT;
+        if self.route.is_request {
+            limit += self.route.timeout.unwrap_or_default();
+        }
         let ack = timeout(limit, next_ack(&mut handle))
             .await
             .ok()

@@ -282,8 +282,8 @@ impl ServerChecker {
         let has_other_subjects = ["mirror", "sources", "subject_transform"]
             .iter()
             .any(|key| !stream[key].is_null());
-        if let Some(error) =
-            uncaptured_subject_error(name, &stream, &filters).filter(|_| !has_other_subjects)
+        if !has_other_subjects
+            && let Some(error) = uncaptured_subject_error(name, &stream, &filters)
         {
             return Ok(Err(error));
         }

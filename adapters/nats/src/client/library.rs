@@ -209,8 +209,10 @@ fn options(
         .reconnect_delay_callback(|_| Duration::ZERO)
         .reconnect_to_server_callback(|pool, last| {
             // Before the first connection there is no last server, and the library chooses.
-            let retry = pool.first().filter(|_| !last.server_id.is_empty());
-            ready(retry.map(|server| ReconnectToServer {
+            if last.server_id.is_empty() {
+                return ready(None);
+            }
+            ready(pool.first().map(|server| ReconnectToServer {
                 addr: server.addr.clone(),
                 delay: Some(Duration::ZERO),
             }))

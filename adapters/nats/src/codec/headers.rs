@@ -219,9 +219,11 @@ fn status(text: &[u8]) -> Result<Option<Status>, HeaderError> {
     }
     let (code, description) = text.split_once(' ').unwrap_or((text, ""));
     let is_three_digits = code.len() == 3 && code.bytes().all(|byte| byte.is_ascii_digit());
-    let code = code.parse().ok().filter(|_| is_three_digits);
+    if !is_three_digits {
+        return Err(HeaderError::Version);
+    }
     Ok(Some(Status {
-        code: code.ok_or(HeaderError::Version)?,
+        code: code.parse().map_err(|_| HeaderError::Version)?,
         description: description.trim().into(),
     }))
 }

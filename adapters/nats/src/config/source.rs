@@ -151,9 +151,11 @@ impl SourceConfig {
             // `*.temp` could match a system subject in theory, but no server has such a subject.
             let is_specific = subject.starts_with("*.")
                 && subject.split('.').any(|token| !matches!(token, "*" | ">"));
+            if self.allow_system || is_specific {
+                continue;
+            }
             let mut system = SYSTEM_SUBJECTS.into_iter().chain([inboxes.as_str()]);
-            let matched = system.find(|system| overlap(subject, system));
-            if let Some(system) = matched.filter(|_| !self.allow_system && !is_specific) {
+            if let Some(system) = system.find(|system| overlap(subject, system)) {
                 report!(out, error "E056" at section.item("subject", index),
                     "{subject:?} matches the system subjects {system:?}";
                     help: "start the subject with a token of your own, such as \"plant.>\", or \
@@ -221,7 +223,9 @@ impl SourceConfig {
         ] {
             for (index, subject) in subjects.iter().enumerate() {
                 let text = subject.as_str();
-                if let Some(help) = list_help(text).filter(|_| key != "watch") {
+                if key != "watch"
+                    && let Some(help) = list_help(text)
+                {
                     report!(out, warning "W022" at section.item(key, index),
                         "{text:?} is one subject, because a comma does not separate subjects";
                         help: "{help}");

@@ -11,13 +11,19 @@ use crate::codec::{QueueGroup, Subject, is_filter};
 impl<'de> Deserialize<'de> for Subject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let subject = Self::parse(&text).ok().filter(|_| is_filter(&text));
-        subject.ok_or_else(|| {
-            let help = "write tokens without spaces and separate them with dots; `*` matches one \
-                        token, and `>` at the end matches the rest, as in \"plant.*.temp\"";
-            let message = format!("{text:?} is not a valid NATS subject");
-            invalid("E035", message, list_help(&text).as_deref().unwrap_or(help))
-        })
+        if let Ok(subject) = Self::parse(&text)
+            && is_filter(&text)
+        {
+            return Ok(subject);
+        }
+        let help = "write tokens without spaces and separate them with dots; `*` matches one \
+                    token, and `>` at the end matches the rest, as in \"plant.*.temp\"";
+        let message = format!("{text:?} is not a valid NATS subject");
+        Err(invalid(
+            "E035",
+            message,
+            list_help(&text).as_deref().unwrap_or(help),
+        ))
     }
 }
 

@@ -147,7 +147,8 @@ impl MappedProperties<'_> {
 /// Returns the header whose name matches, if there is exactly one.
 fn only_header(headers: &HeaderList, matches: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
     let mut found = headers.iter().filter(|(name, _)| matches(name));
-    found.next().filter(|_| found.next().is_none())
+    let first = found.next()?;
+    found.next().is_none().then_some(first)
 }
 
 pub(super) const fn is_content_type(name: &str) -> bool {

@@ -133,7 +133,9 @@ impl PendingAcks {
     /// Queues the final acknowledgement of a message.
     pub(crate) fn acknowledge(&mut self, seq: u64, kind: AckKind) {
         if let Some(entry) = self.entries.get_mut(&seq) {
-            self.returned -= usize::from(entry.state == State::Returned);
+            if entry.state == State::Returned {
+                self.returned -= 1;
+            }
             if entry.is_unknown_to_server {
                 self.entries.remove(&seq);
                 return;

@@ -125,7 +125,10 @@ impl Recovery {
             self.check_at = self.expired_at.min(now + self.interval);
         } else {
             self.check_at = now + MAX_INTERVAL;
-            self.quiet_intervals += u32::from(std::mem::take(&mut self.has_pulled));
+            if self.has_pulled {
+                self.quiet_intervals += 1;
+            }
+            self.has_pulled = false;
             self.received_new_message = false;
         }
         state.missing(pending) == 0

@@ -121,8 +121,10 @@ impl HttpConnector {
     /// because most proxies allow `CONNECT` only to port 443.
     pub(super) fn forwarding_proxy(&self) -> Option<&Proxy> {
         let is_plain = matches!(&*self.endpoint, HttpEndpoint::Url(url) if !url.tls);
-        let proxy = self.proxy.as_ref().ok()?.as_ref();
-        proxy.filter(|_| is_plain && !self.options.http2)
+        if !is_plain || self.options.http2 {
+            return None;
+        }
+        self.proxy.as_ref().ok()?.as_ref()
     }
 
     pub(super) fn proxy_authorization(&self) -> Option<HeaderValue> {

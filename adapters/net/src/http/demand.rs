@@ -61,7 +61,9 @@ impl Demand {
         let mut changes = self.0.subscribe();
         let claim = |demand: &mut isize| {
             let is_missing = *demand > 0;
-            *demand -= isize::from(is_missing);
+            if is_missing {
+                *demand -= 1;
+            }
             is_missing
         };
         let mut wait = pin!(timeout(RETURN_TIMEOUT, async {

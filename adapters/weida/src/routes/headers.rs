@@ -196,8 +196,10 @@ impl Codec for EnvelopeCodec {
 
     fn producer_sequence(envelope: &Envelope) -> Option<ProducerSequence> {
         // A copy that restores the order of its key must not be discarded as a duplicate.
-        let text = envelope.headers.get(origin::SEQUENCE_HEADER);
-        origin::parse_sequence(text.filter(|_| !envelope.id.is_replay())?)
+        if envelope.id.is_replay() {
+            return None;
+        }
+        origin::parse_sequence(envelope.headers.get(origin::SEQUENCE_HEADER)?)
     }
 
     fn has_headers(envelope: &Envelope) -> bool {

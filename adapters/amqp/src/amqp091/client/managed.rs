@@ -49,8 +49,10 @@ impl ConnectionSnapshot {
 
     /// Returns the connection if it is open and not blocked.
     pub(crate) fn usable(&self) -> Option<&Arc<Connection>> {
-        let is_connected = matches!(self.state, ConnectionState::Connected);
-        self.connection.as_ref().filter(|_| is_connected)
+        if !matches!(self.state, ConnectionState::Connected) {
+            return None;
+        }
+        self.connection.as_ref()
     }
 }
 

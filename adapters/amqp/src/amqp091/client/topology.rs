@@ -286,19 +286,21 @@ impl Topology {
         channel: &Channel,
         name: &str,
     ) -> Result<Box<str>, ClientError> {
-        let mut chosen = None;
         match self {
             Self::Off => {}
             Self::Passive | Self::IfMissing(_) => {
                 with_response_timeout(channel.check_queue(name)).await?
             }
             Self::Declare(declared) => {
-                chosen = with_response_timeout(declared.declare(channel)).await?
+                let chosen = with_response_timeout(declared.declare(channel)).await?;
+                if name.is_empty()
+                    && let Some(chosen) = chosen
+                {
+                    return Ok(chosen);
+                }
             }
         }
-        Ok(chosen
-            .filter(|_| name.is_empty())
-            .unwrap_or_else(|| name.into()))
+        Ok(name.into())
     }
 
     /// Prepares `channel` to publish to an exchange.
@@ -322,7 +324,11 @@ impl Topology {
 
 /// Matches the key of a topic binding. A `#` that is not the last word matches nothing here.
 fn matches_topic(pattern: &str, routing_key: &str) -> bool {
-    let mut words = routing_key.split('.').filter(|_| !routing_key.is_empty());
+    if routing_key.is_empty() {
+        // An empty key has no words, but `split` would yield one.
+        return pattern == "#";
+    }
+    let mut words = routing_key.split('.');
     let mut patterns = pattern.split('.').peekable();
     while let Some(pattern) = patterns.next() {
         if pattern == "#" {

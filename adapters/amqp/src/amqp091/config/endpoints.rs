@@ -272,7 +272,9 @@ impl SinkConfig {
         }
         self.check_destination(section, out);
         check_queues(&self.topology(), section, out);
-        if let Some(queue) = self.fixed_queue().filter(|_| !self.mandatory) {
+        if !self.mandatory
+            && let Some(queue) = self.fixed_queue()
+        {
             report!(out, warning "W023" at section.key("mandatory"),
                 "if queue `{queue}` is deleted, the broker confirms and discards every message";
                 help: "remove `mandatory = false`");

@@ -48,8 +48,10 @@ impl PropertyMapper<'_> {
         // The route performs the loop check.
         let via = properties.text_header(VIA);
         let via = via.or_else(|| properties.text_header(VIA_PROPERTY));
-        let via = via.filter(|_| !is_new_attempt(message)).map(Via::parse);
-        envelope.via = via.and_then(Result::ok).unwrap_or_default();
+        envelope.via = match via {
+            Some(via) if !is_new_attempt(message) => Via::parse(via).unwrap_or_default(),
+            _ => Via::default(),
+        };
         envelope.trace = trace_context(|name| properties.text_header(name));
         let millis = properties.expiration.as_deref().map(str::parse);
         // 0 means "only if a consumer is ready", which the destination decides again.
@@ -61,15 +63,15 @@ impl PropertyMapper<'_> {
         envelope.content_type = writer
             .valid(properties.content_type.as_deref())
             .map(Into::into);
-        let user_id = properties.user_id.as_deref();
+        writer.properties([(CORRELATION_ID, properties.correlation_id.as_deref())])?;
+        if !self.is_request {
+            writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
+        }
+        if self.add_client_headers {
+            writer.properties([(USER_ID, properties.user_id.as_deref())])?;
+        }
         let has_routing_key = self.rewrites_topic && !message.routing_key.is_empty();
         writer.properties([
-            (CORRELATION_ID, properties.correlation_id.as_deref()),
-            (
-                REPLY_TO,
-                properties.reply_to.as_deref().filter(|_| !self.is_request),
-            ),
-            (USER_ID, user_id.filter(|_| self.add_client_headers)),
             (
                 EXCHANGE,
                 Some(&*message.exchange).filter(|name| !name.is_empty()),
@@ -125,9 +127,12 @@ impl<'a> HeaderWriter<'a> {
 
     /// Returns `text`, unless the sender's value was not UTF-8.
     fn valid<'t>(&mut self, text: Option<&'t str>) -> Option<&'t str> {
-        let is_invalid = text.is_some_and(|text| text.contains(INVALID_UTF8_MARKER));
-        self.dropped.others += u64::from(is_invalid);
-        text.filter(|_| !is_invalid)
+        let text = text?;
+        if text.contains(INVALID_UTF8_MARKER) {
+            self.dropped.others += 1;
+            return None;
+        }
+        Some(text)
     }
 
     fn properties<'t>(

@@ -94,7 +94,8 @@ impl ExchangePublisher {
         while let Some(connection) = self.next_connection(&stop).await
             && self.publish(connection, &stop, drain).await.is_continue()
         {
-            if let Some(managed) = dedicated.as_ref().filter(|_| self.suspects_poison_message)
+            if self.suspects_poison_message
+                && let Some(managed) = &dedicated
                 && Box::pin(self.publish_dedicated(managed, &stop, drain))
                     .await
                     .is_break()

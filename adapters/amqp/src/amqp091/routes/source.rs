@@ -268,7 +268,8 @@ impl QueueConsumer {
     fn check_reply_to(&self, message: &mut ReceivedMessage) -> Result<(), (DropCause, String)> {
         let route = &self.config.route;
         let reply_to = &mut message.properties.reply_to;
-        if let Some(queue) = reply_to.as_deref().filter(|_| route.is_request)
+        if route.is_request
+            && let Some(queue) = reply_to.as_deref()
             && let Err(error) = route.check_reply_address(queue, queue)
         {
             let reason = format!("{queue:?}: {error}");

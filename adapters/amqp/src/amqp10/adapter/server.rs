@@ -66,12 +66,16 @@ impl Server {
         let incoming = ingress.map(|route| IncomingAddress::new(route, cx).map(Arc::new));
         let metrics = Arc::new(ListenerMetrics::new(&listener.name, &cx.metrics));
         let outgoing = egress.map(|route| OutgoingAddress::new(route, cx, &metrics).map(Arc::new));
-        let stores = listener.options.amqp.durable_terminus == DurableTerminus::Store;
+        let termini = if listener.options.amqp.durable_terminus == DurableTerminus::Store {
+            config.termini.clone()
+        } else {
+            None
+        };
         let shared = ListenerShared {
             requests: Arc::new(PendingRequests::new()),
             temporary: Arc::default(),
             attachments: Arc::default(),
-            termini: config.termini.clone().filter(|_| stores),
+            termini,
             admission: Admission::new(&listener.limits),
             sessions: SessionLimiter::new(&listener),
             acl: watch::Sender::new(config.acl),

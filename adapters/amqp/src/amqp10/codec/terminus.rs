@@ -84,12 +84,12 @@ impl ExpiryPolicy {
     }
 
     fn write(self, list: &mut FieldList) {
+        if self == Self::default() {
+            list.symbol(None);
+            return;
+        }
         let known = Self::ALL.iter().find(|(expiry, _)| *expiry == self);
-        list.symbol(
-            known
-                .filter(|_| self != Self::default())
-                .map(|(_, symbol)| *symbol),
-        );
+        list.symbol(known.map(|(_, symbol)| *symbol));
     }
 }
 

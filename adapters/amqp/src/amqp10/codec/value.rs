@@ -103,9 +103,8 @@ impl Value {
     pub fn from_bytes(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         reader.set_entry_budget(MAX_PROPERTY_ENTRIES);
-        Self::read(&mut reader, 0)
-            .ok()
-            .filter(|_| reader.is_empty())
+        let value = Self::read(&mut reader, 0).ok()?;
+        reader.is_empty().then_some(value)
     }
 
     pub(super) fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Self, DecodeError> {

@@ -249,8 +249,10 @@ pub(crate) fn strip_slash(address: &str) -> &str {
 /// last segment of the address, which is usually the name of the queue.
 pub(crate) fn default_topic(spec: &RouteSpec, address: &str) -> Box<str> {
     let needs_topic = [MQTT, NATS].contains(spec.sink.syntax) && spec.route.topic.is_identity();
-    let name = address.rsplit('/').next().filter(|_| needs_topic);
-    name.unwrap_or_default().into()
+    if !needs_topic {
+        return Box::default();
+    }
+    address.rsplit('/').next().unwrap_or_default().into()
 }
 
 /// Returns the names in the route's `headers.remove`.

@@ -304,12 +304,13 @@ fn authorize_receiver(
             return Err(AttachRejection::no_terminus());
         }
         topic_filter(&source.filter, false)?;
-        let address = match source.dynamic {
-            true => temporary_address(),
-            false if source.distribution_mode.as_deref() == Some("copy") => {
-                return unsupported("a temporary queue cannot be browsed");
-            }
-            false => address.into(),
+        if !source.dynamic && source.distribution_mode.as_deref() == Some("copy") {
+            return unsupported("a temporary queue cannot be browsed");
+        }
+        let address = if source.dynamic {
+            temporary_address()
+        } else {
+            address.into()
         };
         let source = Source {
             address: Some(address.clone()),
@@ -329,7 +330,11 @@ fn authorize_receiver(
     let topics = topic_filter(&source.filter, !outgoing.is_queue())?;
     let supports_durability =
         shared.allows_durable_links(identity.principal().as_str()) && outgoing.supports_durable();
-    let lifetime = requested_lifetime(source).filter(|_| supports_durability);
+    let lifetime = if supports_durability {
+        requested_lifetime(source)
+    } else {
+        None
+    };
     if is_resuming && lifetime.is_none() {
         return Err(AttachRejection::no_terminus());
     }
@@ -390,18 +395,18 @@ fn check_access<'a, T>(
     is_allowed: bool,
     found: Option<&'a T>,
 ) -> Result<&'a T, AttachRejection> {
-    let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-    if let Some(found) = found.filter(|_| is_allowed) {
-        return Ok(found);
+    if address.len() > MAX_ADDRESS {
+        return Err(AttachRejection::no_address());
     }
-    Err(match found {
-        Some(_) if shared.config.options.amqp.reveal_auth_errors => AttachRejection::new(
+    match found {
+        Some(found) if is_allowed => Ok(found),
+        Some(_) if shared.config.options.amqp.reveal_auth_errors => Err(AttachRejection::new(
             RefusedCause::NotAuthorized,
             Condition::UnauthorizedAccess,
             "access to this address is denied",
-        ),
-        _ => AttachRejection::no_address(),
-    })
+        )),
+        _ => Err(AttachRejection::no_address()),
+    }
 }
 
 /// Returns the subject pattern in a filter set, if the address `has_patterns`.
@@ -427,14 +432,18 @@ fn topic_filter(
     };
     let mut topics = None;
     for (name, value) in pairs.iter().filter(|(_, value)| *value != Value::Null) {
-        let supported = pattern(value).filter(|_| has_patterns && topics.is_none());
-        topics = Some(supported.ok_or_else(|| {
-            AttachRejection::unsupported(&format!(
+        if has_patterns
+            && topics.is_none()
+            && let Some(text) = pattern(value)
+        {
+            topics = Some(text);
+        } else {
+            return Err(AttachRejection::unsupported(&format!(
                 "the filter \"{:.64}\" is not supported; instead of a selector, use an address \
                  whose route has the condition in `when`",
                 name.as_text().unwrap_or_default()
-            ))
-        })?);
+            )));
+        }
     }
     Ok(topics)
 }

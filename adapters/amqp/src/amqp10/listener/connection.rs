@@ -113,9 +113,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let links =
             u16::try_from(shared.incoming.len() + shared.outgoing.len()).unwrap_or(u16::MAX);
         let anonymous = config.common.auth.contains(&AuthMethod::Anonymous);
-        let certificate = tls.as_ref().and_then(TlsClient::certificate);
-        let certificate =
-            certificate.filter(|_| config.common.auth.contains(&AuthMethod::ClientCert));
+        let certificate = match &tls {
+            Some(tls) if config.common.auth.contains(&AuthMethod::ClientCert) => tls.certificate(),
+            _ => None,
+        };
         let tls_identity = certificate.map(|certificate| certificate.identity());
         let interrupts = FuturesUnordered::new();
         interrupts.push(permit.evicted().map(|()| Interrupt::Evicted).boxed());
@@ -250,7 +251,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 {
                     match written {
                         Ok(1..) => {
-                            (unflushed, self.stalled_since) = (true, None);
+                            unflushed = true;
+                            self.stalled_since = None;
                             self.connection.wrote(Instant::now());
                         }
                         Ok(0) if pending_bytes == 0 => unflushed = false,
@@ -397,8 +399,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.close_reason.get_or_insert(close_reason);
     }
 
-    fn next_deadline(&self, drain_deadline: Option<Instant>) -> Instant {
-        let drain_deadline = drain_deadline.filter(|_| !self.connection.is_closed());
+    fn next_deadline(&self, mut drain_deadline: Option<Instant>) -> Instant {
+        if self.connection.is_closed() {
+            drain_deadline = None;
+        }
         let connection = self.connection.next_deadline();
         [
             self.open_deadline,

@@ -251,7 +251,10 @@ impl AcquireRequest {
     fn terminus(&self) -> Option<TerminusRef> {
         let is_durable =
             self.durable_spec.is_some() && self.shared.can_own_links(self.principal.as_str());
-        let termini = self.shared.termini.as_ref().filter(|_| is_durable)?;
+        if !is_durable {
+            return None;
+        }
+        let termini = self.shared.termini.as_ref()?;
         Some(TerminusRef {
             termini: Arc::clone(termini),
             key: self.key(),

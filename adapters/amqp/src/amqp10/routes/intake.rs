@@ -100,11 +100,15 @@ impl Intake<'_> {
     ) -> Result<Option<ReplyTo>, (DropCause, String)> {
         let is_client = matches!(self.origin, Origin::Client);
         let subject = message.properties.subject.as_deref();
-        let subject = subject.or_else(|| routing_key(message).filter(|_| !is_client));
-        // The subject of a JMS message is its `JMSType`, and its topic is in `to`.
-        let to = message.properties.to.as_deref().filter(|_| !is_client);
-        let matched = to.and_then(|to| Wildcard::of(self.address)?.topic(to));
-        if let Some(topic) = matched.or(subject) {
+        let topic = if is_client {
+            subject
+        } else {
+            // The subject of a JMS message is its `JMSType`, and its topic is in `to`.
+            let to = message.properties.to.as_deref();
+            let matched = to.and_then(|to| Wildcard::of(self.address)?.topic(to));
+            matched.or(subject).or_else(|| routing_key(message))
+        };
+        if let Some(topic) = topic {
             envelope.topic = Topic::new(&AMQP, topic);
         }
         let group = message.properties.group_id.as_deref();

@@ -302,7 +302,10 @@ impl Connection {
 
     /// Returns when the next heartbeat is due. No heartbeat is due while output is pending.
     fn heartbeat_deadline(&self) -> Option<Instant> {
-        let idle = self.peer_idle.filter(|_| self.out.is_empty())?;
+        if !self.out.is_empty() {
+            return None;
+        }
+        let idle = self.peer_idle?;
         Some(self.last_write + idle / 2)
     }
 

@@ -173,15 +173,14 @@ impl ReceiverLink {
             self.partial = Some(partial);
             return Ok(None);
         }
-        let message = match partial.bytes.is_empty() {
-            // The common case of one frame. Copy a short one, or it would pin the whole read
-            // buffer.
-            true if part.len() < ZERO_COPY_THRESHOLD => Bytes::copy_from_slice(&part),
-            true => part,
-            false => {
-                partial.bytes.extend_from_slice(&part);
-                partial.bytes.freeze()
-            }
+        let message = if !partial.bytes.is_empty() {
+            partial.bytes.extend_from_slice(&part);
+            partial.bytes.freeze()
+        } else if part.len() < ZERO_COPY_THRESHOLD {
+            // Without a copy, a short message would pin the whole read buffer.
+            Bytes::copy_from_slice(&part)
+        } else {
+            part
         };
         self.unsettled += 1;
         Ok(Some(Delivery {

@@ -257,15 +257,18 @@ impl RequestEncoder {
         let mut keys = Vec::new();
         for Delivery { envelope, .. } in messages {
             let is_first = keys.is_empty();
-            keys.extend((!is_first).then_some(b','));
+            if !is_first {
+                keys.push(b',');
+            }
             let key = self.idempotency_key(envelope);
             keys.extend(key);
             if format == BatchFormat::Elasticsearch {
                 body.extend([br#"{"create":{"_id":""#.as_slice(), &key, b"\"}}\n"].concat());
             }
-            let stamped = self
-                .with_timestamp(envelope)
-                .filter(|_| format == BatchFormat::Lines);
+            let stamped = match format {
+                BatchFormat::Lines => self.with_timestamp(envelope),
+                BatchFormat::JsonArray | BatchFormat::Elasticsearch => None,
+            };
             let payload =
                 without_final_line_break(stamped.as_ref().map_or(&envelope.payload, |line| line));
             match format {
@@ -300,18 +303,17 @@ impl RequestEncoder {
             hash.update(text);
         };
         add(self.route.id.as_str());
-        let name = self.id_header.as_ref().filter(|_| !envelope.id.is_replay());
         let mut headers = envelope.headers.iter();
-        match name.and_then(|name| headers.find(|(other, _)| other.eq_ignore_ascii_case(name))) {
-            Some((_, id)) => {
-                add(envelope.topic.as_str());
-                add(id);
-            }
-            None => {
-                let (process, number) = envelope.id.into_parts();
-                hash.update(process.to_be_bytes());
-                hash.update(number.to_be_bytes());
-            }
+        if let Some(name) = &self.id_header
+            && !envelope.id.is_replay()
+            && let Some((_, id)) = headers.find(|(other, _)| other.eq_ignore_ascii_case(name))
+        {
+            add(envelope.topic.as_str());
+            add(id);
+        } else {
+            let (process, number) = envelope.id.into_parts();
+            hash.update(process.to_be_bytes());
+            hash.update(number.to_be_bytes());
         }
         hex(hash)
     }

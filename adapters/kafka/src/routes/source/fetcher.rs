@@ -70,9 +70,13 @@ impl Fetcher {
         topic: &'a str,
         offsets: &Offsets,
     ) -> impl Future<Output = (Self, krafka::Result<Fetched>)> + use<'a> {
-        let partitions = self.partitions.iter().filter(|_| self.consumer.is_none());
-        let position = |index: &i32| Some((*index, offsets.position(*index)?));
-        let start = Vec::from_iter(partitions.filter_map(position));
+        // Only a new consumer needs start positions.
+        let start = if self.consumer.is_none() {
+            let position = |index: &i32| Some((*index, offsets.position(*index)?));
+            Vec::from_iter(self.partitions.iter().filter_map(position))
+        } else {
+            Vec::new()
+        };
         async move {
             if self.has_failed {
                 sleep(ERROR_DELAY).await;

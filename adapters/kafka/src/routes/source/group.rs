@@ -40,7 +40,9 @@ pub(super) async fn committed(
     let mut committed = HashMap::new();
     for (partition, entry) in listed {
         let entry = entry?;
-        if let Some(offset) = entry.offset.filter(|_| partition.topic == topic) {
+        if partition.topic == topic
+            && let Some(offset) = entry.offset
+        {
             let note = entry.metadata.as_deref().and_then(CommitNote::parse);
             committed.insert(partition.partition, (offset, note));
         }

@@ -156,8 +156,10 @@ impl IncomingMessage {
             _ => message.payload,
         };
         // A message with invalid headers is a delivery, whatever its status line claims.
-        let status = message.status.filter(|_| headers.is_ok());
-        let status = status.map(|status| status.as_u16());
+        let status = match message.status {
+            Some(status) if headers.is_ok() => Some(status.as_u16()),
+            _ => None,
+        };
         Self {
             subject: message.subject,
             reply: message.reply,

@@ -149,8 +149,10 @@ fn key_subject(prefix: &str, bucket: &str, key: &str) -> Option<Subject> {
         .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte))
         && !key.starts_with('.')
         && !key.ends_with('.');
-    let subject = Subject::parse(&format!("{prefix}$KV.{bucket}.{key}")).ok();
-    subject.filter(|_| is_valid)
+    if !is_valid {
+        return None;
+    }
+    Subject::parse(&format!("{prefix}$KV.{bucket}.{key}")).ok()
 }
 
 /// Returns the gateway's `Nats-Msg-Id` for a message, as hex digits.

@@ -258,8 +258,11 @@ impl StreamSession {
         match result {
             Ok(is_duplicate) => {
                 self.assumed_capacity = Capacity::UNLIMITED;
-                self.stored += u64::from(!is_duplicate);
-                self.duplicates += u64::from(is_duplicate);
+                if is_duplicate {
+                    self.duplicates += 1;
+                } else {
+                    self.stored += 1;
+                }
                 outbox.delivered.push(message.id);
             }
             Err(error) => match message.conditional.take() {

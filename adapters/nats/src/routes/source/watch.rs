@@ -147,11 +147,12 @@ impl BucketSource {
                 self.last_revision = None;
             }
             self.resending.extend(self.lost.drain());
-            let after = self
-                .last_revision
-                .filter(|_| self.resending.is_empty() && !self.is_resyncing);
+            let can_resume = self.resending.is_empty() && !self.is_resyncing;
+            let after = if can_resume { self.last_revision } else { None };
             self.is_listing = after.is_none();
-            if let Some(clock) = self.clock.as_mut().filter(|_| after.is_none()) {
+            if self.is_listing
+                && let Some(clock) = &mut self.clock
+            {
                 *clock = ChangeClock::default();
             }
             if self.poison.is_suspected(Instant::now(), Duration::ZERO) {
@@ -223,9 +224,10 @@ impl BucketSource {
                     self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }
                 () = &mut next_check => {
-                    let checked = match may_check {
-                        true => context.drive(connection, self.check(api)).await?,
-                        false => Ok(CHECK_INTERVAL),
+                    let checked = if may_check {
+                        context.drive(connection, self.check(api)).await?
+                    } else {
+                        Ok(CHECK_INTERVAL)
                     };
                     let interval = match checked {
                         Err(error) if error.is(code::NO_STREAM) => return Err(error.into()),

@@ -118,11 +118,10 @@ impl QueueSink {
             destination_topic(self.route.spec(), envelope)?
         };
         // Several routes may bring one message of a producer, and none of them is a resend.
-        let sequence = envelope
-            .headers
-            .get(SEQUENCE_HEADER)
-            .filter(|_| !self.is_inlet);
-        let sequence = sequence.map(|text| format!("{text}\n{}", self.route.id()));
+        let sequence = match envelope.headers.get(SEQUENCE_HEADER) {
+            Some(text) if !self.is_inlet => Some(format!("{text}\n{}", self.route.id())),
+            _ => None,
+        };
         let is_unchanged = sequence.is_none()
             && envelope.topic.syntax() == &WEIDA
             && envelope.topic.as_str() == topic

@@ -109,12 +109,14 @@ impl PushSink {
                     state.record_written(&written);
                     unconfirmed.push(written.confirm());
                 }
-                () = &mut report_timer, if awaits_first_report => match state.is_closed {
-                    // The sink was closed by a reload. Its replacement resends the messages,
-                    // possibly with an `ack_on` that this peer supports.
-                    true => return,
-                    false => state.fail_for_missing_reports(),
-                },
+                () = &mut report_timer, if awaits_first_report => {
+                    if state.is_closed {
+                        // The sink was closed by a reload. Its replacement resends the messages,
+                        // possibly with an `ack_on` that this peer supports.
+                        return;
+                    }
+                    state.fail_for_missing_reports();
+                }
                 taken = self.sink.recv_many(&mut batch, capacity), if !state.is_closed => {
                     state.unsent.extend(batch.drain(..));
                     if taken.is_none() {
@@ -199,11 +201,9 @@ impl PushState {
 
     fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
         self.is_connected = matches!(state, ConnectionState::Connected);
-        (
-            self.has_reported,
-            self.is_missing_reports,
-            self.is_path_checked,
-        ) = (false, false, false);
+        self.has_reported = false;
+        self.is_missing_reports = false;
+        self.is_path_checked = false;
         if self.is_connected {
             self.is_gateway = is_gateway;
             self.sink.set_preserves_order(is_gateway);

@@ -135,7 +135,8 @@ impl QueueSource {
                     let now = Instant::now();
                     let messages = first.into_iter().chain(std::iter::from_fn(queued));
                     for (transfer, acker) in messages.take(BATCH) {
-                        let (key, acker) = (ordering_key(&transfer), Unread(Some(acker)));
+                        let key = ordering_key(&transfer);
+                        let acker = Unread(Some(acker));
                         if let Some(received) = reader.start(transfer, key, max_bytes, now, acker) {
                             self.push(received);
                         }

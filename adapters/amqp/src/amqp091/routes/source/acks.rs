@@ -109,7 +109,9 @@ mod tests {
             steps in proptest::collection::vec((0u8..4, any::<prop::sample::Index>()), 1..200),
         ) {
             let mut acks = AckBatcher::default();
-            let (mut next, mut in_flight, mut done) = (1, BTreeSet::new(), BTreeSet::new());
+            let mut next = 1;
+            let mut in_flight = BTreeSet::new();
+            let mut done = BTreeSet::new();
             for (step, index) in steps {
                 let chosen = (!in_flight.is_empty())
                     .then(|| *in_flight.iter().nth(index.index(in_flight.len())).unwrap());
@@ -131,9 +133,10 @@ mod tests {
                 }
                 if step == 3 {
                     while let Some(ack) = acks.next() {
-                        let acked: Vec<u64> = match ack.multiple {
-                            true => done.range(..=ack.tag).copied().collect(),
-                            false => vec![ack.tag],
+                        let acked: Vec<u64> = if ack.multiple {
+                            done.range(..=ack.tag).copied().collect()
+                        } else {
+                            vec![ack.tag]
                         };
                         prop_assert!(!ack.multiple || in_flight.range(..=ack.tag).next().is_none());
                         for tag in acked {

@@ -64,9 +64,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             shared.config.options.amqp.anonymous_relay
                 && identity.is_some_and(|identity| identity.permissions.allows(to, Role::Sender))
         };
-        let found = shared.find_incoming(&to);
-        match (found.filter(|_| is_allowed(&to)), &mut self.incoming) {
-            (Some((index, address)), Some(incoming)) => {
+        match (shared.find_incoming(&to), &mut self.incoming) {
+            (Some((index, address)), Some(incoming)) if is_allowed(&to) => {
                 incoming.offer_to(link, (index, address), delivery, Instant::now());
             }
             _ => {

@@ -169,6 +169,11 @@ impl<'a> ReceivingLink<'a> {
                 connection.machine().detach(self.link, None);
                 return Ok(None);
             }
+            let position_deadline = if is_consuming {
+                self.position.deadline()
+            } else {
+                None
+            };
             let deadline = self
                 .replies
                 .next_deadline()
@@ -176,7 +181,7 @@ impl<'a> ReceivingLink<'a> {
                 .chain(drain_deadline)
                 .chain(self.lock_deadline())
                 .chain(self.quiet_at)
-                .chain(self.position.deadline().filter(|_| is_consuming))
+                .chain(position_deadline)
                 .min();
             tokio::select! {
                 biased;
@@ -257,10 +262,10 @@ impl<'a> ReceivingLink<'a> {
     /// Returns whether the route has to halt because a message is too large, and reports it.
     fn halts_at(&self, delivery: &Delivery) -> bool {
         let reader = self.reader;
-        let Some(bytes) = delivery
-            .discarded_bytes
-            .filter(|_| reader.config.stops_at_oversize)
-        else {
+        if !reader.config.stops_at_oversize {
+            return false;
+        }
+        let Some(bytes) = delivery.discarded_bytes else {
             return false;
         };
         let route = &reader.config.route.name;
@@ -303,8 +308,9 @@ impl<'a> ReceivingLink<'a> {
                 return verdict;
             }
             if let (Ok(message), None) = (&message, reader.stream) {
-                lock = MessageLock::of(message, self.unsettled.len(), now);
-                lock = lock.filter(|_| !delivery.settled);
+                if !delivery.settled {
+                    lock = MessageLock::of(message, self.unsettled.len(), now);
+                }
                 if self.prefetch.on_delivery(lock.is_some()) {
                     self.apply_window(connection);
                 }

@@ -277,7 +277,8 @@ impl SendingLink<'_> {
     fn batch_size(&self) -> usize {
         match self.writer.serial_remaining {
             0 => BATCH,
-            _ => usize::from(self.in_flight.is_empty()),
+            _ if self.in_flight.is_empty() => 1,
+            _ => 0,
         }
     }
 
@@ -303,7 +304,7 @@ impl SendingLink<'_> {
                 ConnectionState::Connected
             });
         }
-        blocked_at.filter(|_| !is_blocked)
+        blocked_at.filter(|deadline| now < *deadline)
     }
 
     fn on_event(
@@ -532,7 +533,9 @@ impl SendingLink<'_> {
         if outcome != Outcome::Uncertain || suspect.is_none() {
             writer.sink.retry_now();
         }
-        if let Some((_, sent)) = suspect.filter(|_| denied.is_some()) {
+        if denied.is_some()
+            && let Some((_, sent)) = suspect
+        {
             let entry = (now + DENIED_FOR, writer.reason(&sent.subject, &detail));
             let denied = &mut self.writer.denied;
             denied.retain(|_, (until, _)| now < *until);

@@ -167,11 +167,13 @@ impl NodeReader {
         if is_durable {
             self.recorder.record(state);
         }
-        let is_volatile = wants_subscription
-            && match is_rabbitmq {
-                true => is_exchange(address),
-                false => !response.source.as_ref().is_some_and(keeps_messages),
-            };
+        let is_volatile = if !wants_subscription {
+            false
+        } else if is_rabbitmq {
+            is_exchange(address)
+        } else {
+            !response.source.as_ref().is_some_and(keeps_messages)
+        };
         if is_volatile && config.requires_subscription {
             return Err(ClientError::Unsuitable(LinkMismatch::NotDurable));
         }

@@ -173,9 +173,13 @@ mod tests {
             .map(|_| copy_channel(SubjectFilter::default(), &client))
             .collect();
         let fill = |(copy_sender, _): &(CopySender, CopyReceiver)| {
-            (0..8)
-                .filter(|_| copy_sender.budget.try_reserve(MAX_BUFFERED_BYTES / 4))
-                .count()
+            let mut reserved = 0;
+            for _ in 0..8 {
+                if copy_sender.budget.try_reserve(MAX_BUFFERED_BYTES / 4) {
+                    reserved += 1;
+                }
+            }
+            reserved
         };
         assert_eq!(Vec::from_iter(links.iter().map(fill)), [2, 2, 0]);
     }

@@ -360,7 +360,10 @@ impl OutgoingAddress {
         message: UnsettledDelivery,
         taker: Option<&Subscriber>,
     ) -> Option<UnsettledDelivery> {
-        let others = queue.subscribers.len() - usize::from(taker.is_some());
+        let mut others = queue.subscribers.len();
+        if taker.is_some() {
+            others -= 1;
+        }
         let (DeliveryOwner::Route { id, key }, 1..) = (&message.owner, others) else {
             return Some(message);
         };
@@ -446,9 +449,13 @@ impl OutgoingAddress {
             return self.fail(message, Outcome::Indeterminate, detail);
         }
         self.metrics.returned.inc();
-        message.delivery_count += u32::from(!is_unprocessed);
+        if !is_unprocessed {
+            message.delivery_count += 1;
+        }
         let is_settled = matches!(disposition, DeliveryResult::Settled(_));
-        message.return_count += u32::from(is_settled);
+        if is_settled {
+            message.return_count += 1;
+        }
         let is_copy = matches!(message.owner, DeliveryOwner::Subscriber(_));
         if is_copy && is_declined {
             return self.fail(message, Outcome::Refused(Refusal::Rejected), detail);
@@ -460,8 +467,10 @@ impl OutgoingAddress {
             message.declined_by.push(client);
             self.decline(&mut self.queue.lock(), message);
         } else if message.is_stored() {
-            let delay = message.retry_delay().filter(|_| is_settled);
-            let due = Instant::now() + delay.unwrap_or_default();
+            let mut due = Instant::now();
+            if is_settled && let Some(delay) = message.retry_delay() {
+                due += delay;
+            }
             self.queue.lock().requeue(message, due);
         } else if *disposition == DeliveryResult::Lost {
             return self.fail(message, Outcome::Indeterminate, detail);

@@ -247,12 +247,13 @@ impl IncomingLinks {
                 let Some((delivery, reply_to)) = entry.unsettled.remove(&ack.tag) else {
                     continue;
                 };
-                let reply = reply_to
-                    .filter(|_| ack.action != AckAction::Requeue)
-                    .map(|to| {
+                let reply = match reply_to {
+                    Some(to) if ack.action != AckAction::Requeue => {
                         let reply = to.encode(&ack.outcome);
-                        (to.address, reply)
-                    });
+                        Some((to.address, reply))
+                    }
+                    _ => None,
+                };
                 self.settled.push_back(Settlement {
                     link: *link,
                     delivery,

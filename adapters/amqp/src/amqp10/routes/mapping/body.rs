@@ -79,10 +79,15 @@ pub(super) fn write_body(
 ) {
     let sections = headers.get(BODY).and_then(|kind| restore(kind, payload));
     let content_type = match (&sections, content_type) {
-        (Some(_), Some(ENCODED_CONTENT_TYPE)) => headers.get(CONTENT_TYPE).or_else(|| {
+        (Some(_), Some(ENCODED_CONTENT_TYPE)) => {
+            let original = headers.get(CONTENT_TYPE);
             let is_encoded = matches!(headers.get(BODY), Some("value" | "sequence"));
-            content_type.filter(|_| !is_encoded)
-        }),
+            if is_encoded {
+                original
+            } else {
+                original.or(content_type)
+            }
+        }
         _ => content_type,
     };
     message.properties.content_type = content_type.map(Into::into);
@@ -113,7 +118,8 @@ fn restore(kind: &str, payload: &Bytes) -> Option<Vec<Section>> {
                 let size = size.parse().ok().filter(|size| *size <= rest.len())?;
                 Some(Section::Data(rest.split_to(size)))
             });
-            sections.collect::<Option<_>>().filter(|_| rest.is_empty())
+            let sections = sections.collect::<Option<Vec<_>>>()?;
+            rest.is_empty().then_some(sections)
         }
     }
 }

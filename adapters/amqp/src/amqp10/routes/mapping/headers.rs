@@ -90,7 +90,9 @@ impl PropertyMapper<'_> {
             }
         }
         // This section is addressed to the gateway, as the next hop. [AMQP10 3.2.2]
-        dropped.others += u64::from(message.delivery_annotations != Value::Null);
+        if message.delivery_annotations != Value::Null {
+            dropped.others += 1;
+        }
         let durable = if message.header.durable { "1" } else { "0" };
         push_durability(headers, DURABLE, durable)?;
         Ok(dropped)
@@ -103,13 +105,15 @@ impl PropertyMapper<'_> {
     ) -> Result<(), HeadersError> {
         let header = &message.header;
         let properties = &message.properties;
+        let reply_to = if self.is_request {
+            None
+        } else {
+            properties.reply_to.as_deref()
+        };
         let texts = [
             (CONTENT_ENCODING, properties.content_encoding.as_deref()),
             (TO, properties.to.as_deref()),
-            (
-                REPLY_TO,
-                properties.reply_to.as_deref().filter(|_| !self.is_request),
-            ),
+            (REPLY_TO, reply_to),
             (GROUP_ID, properties.group_id.as_deref()),
             (REPLY_TO_GROUP_ID, properties.reply_to_group_id.as_deref()),
         ];
@@ -128,7 +132,9 @@ impl PropertyMapper<'_> {
             (CREATION_TIME, properties.creation_time),
             (GROUP_SEQUENCE, properties.group_sequence.map(i64::from)),
         ] {
-            if let Some(number) = number.filter(|_| !self.is_removed(name)) {
+            if let Some(number) = number
+                && !self.is_removed(name)
+            {
                 headers.push(name, number.to_string())?;
             }
         }
@@ -207,10 +213,8 @@ pub(crate) fn from_envelope(
     message.header.delivery_count = delivery_count;
     if envelope.dead_letter.is_some() {
         // A dead letter must stay until an operator has seen it.
-        (
-            message.header.ttl_millis,
-            message.properties.absolute_expiry_time,
-        ) = (None, None);
+        message.header.ttl_millis = None;
+        message.properties.absolute_expiry_time = None;
     } else if let Some(at) = envelope.expires_at
         && message
             .properties

@@ -146,7 +146,9 @@ impl Connection {
             if let Some(Link::Sender(link)) = session.links.get_mut(&handle) {
                 link.unsettled = link.unsettled.saturating_sub(1);
             }
-            if let Some(state) = disposition.state.clone().filter(|_| !disposition.settled) {
+            if !disposition.settled
+                && let Some(state) = disposition.state.clone()
+            {
                 // The receiver settles second, so it waits for us to settle.
                 session.write_disposition(Role::Sender, id, id, state, &mut self.out);
             }

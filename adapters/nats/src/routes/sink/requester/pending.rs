@@ -151,7 +151,7 @@ impl PendingRequests {
             return;
         };
         let is_no_responders = inbox::has_no_responders(message);
-        if let Some(open) = self.open.get_mut(&token).filter(|_| !is_no_responders) {
+        if !is_no_responders && let Some(open) = self.open.get_mut(&token) {
             if !to_reply(message).is_some_and(|reply| open.sender.send(reply)) {
                 metrics.reply_undeliverable.inc();
             }

@@ -74,7 +74,10 @@ impl ExhaustedMessages {
 
     /// Prepares a scan, if one is due.
     pub(super) fn scan(&self, pending: &PendingAcks) -> Option<ExhaustedScan> {
-        let at_connect = self.pending_scan.filter(|_| !self.is_scan_paused)?;
+        if self.is_scan_paused {
+            return None;
+        }
+        let at_connect = self.pending_scan?;
         let redelivered = pending.unacked().filter(|message| message.delivered > 1);
         Some(ExhaustedScan {
             at_connect,
@@ -110,10 +113,10 @@ impl ExhaustedMessages {
 
     /// Returns the next message to fetch.
     pub(super) fn first(&self) -> Option<u64> {
-        self.sequences
-            .first()
-            .copied()
-            .filter(|_| !self.is_fetch_paused)
+        if self.is_fetch_paused {
+            return None;
+        }
+        self.sequences.first().copied()
     }
 
     pub(super) fn remove(&mut self, seq: u64) {
@@ -174,15 +177,20 @@ impl ExhaustedScan {
         let is_work_queue = info["config"]["retention"] == "workqueue";
         let start = self.at_connect;
         let resends_all = self.resends_all && start.last_consumer_seq > 0;
-        let range = match is_work_queue {
+        let range = if is_work_queue {
             // A pending message is indistinguishable from an exhausted one.
-            true if state.ack_pending > 0 => return Ok(None),
-            true => 1..=state.last_stream_seq,
-            false if missed == 0 && !resends_all => return Ok(Some(Vec::new())),
-            false => start.ack_floor + 1..=start.last_stream_seq,
+            if state.ack_pending > 0 {
+                return Ok(None);
+            }
+            1..=state.last_stream_seq
+        } else {
+            if missed == 0 && !resends_all {
+                return Ok(Some(Vec::new()));
+            }
+            start.ack_floor + 1..=start.last_stream_seq
         };
         let mut found = Vec::new();
-        let all = Some(">").filter(|_| filters.is_empty());
+        let all = filters.is_empty().then_some(">");
         for filter in filters.iter().map(Subject::as_str).chain(all) {
             let mut next = *range.start();
             while range.contains(&next)

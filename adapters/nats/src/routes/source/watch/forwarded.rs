@@ -77,10 +77,12 @@ impl ForwardedKeys {
 
     /// Adds or removes a key. A key beyond [`MAX_KEYS`] is not added.
     pub(super) fn set(&mut self, key: &str, has_value: bool) {
-        let is_changed = match has_value {
-            true if self.keys.len() >= self.max_keys || self.keys.contains(key) => false,
-            true => self.keys.insert(key.into()),
-            false => self.keys.remove(key),
+        let is_changed = if !has_value {
+            self.keys.remove(key)
+        } else if self.keys.len() >= self.max_keys || self.keys.contains(key) {
+            false
+        } else {
+            self.keys.insert(key.into())
         };
         if is_changed && self.store.is_some() {
             self.unsaved.insert(key.into());
@@ -118,7 +120,10 @@ impl ForwardedKeys {
     /// Writes the changes to the store, without waiting for a sync. Changes that cannot be written
     /// apply only until a restart. Cancel safe.
     pub(super) async fn save(&mut self) {
-        let Some(store) = self.store.as_ref().filter(|_| !self.unsaved.is_empty()) else {
+        if self.unsaved.is_empty() {
+            return;
+        }
+        let Some(store) = &self.store else {
             return;
         };
         if let Some((recorder, state)) = self.unreported.take() {

@@ -31,8 +31,8 @@ impl OutgoingAddress {
                     if receiver.matches(&self.config.address, &message.subject) {
                         if receiver.try_send(&message) {
                             copies += 1;
-                        } else {
-                            dropped += usize::from(!receiver.is_closed());
+                        } else if !receiver.is_closed() {
+                            dropped += 1;
                         }
                     }
                     !receiver.is_closed()
