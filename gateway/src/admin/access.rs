@@ -251,8 +251,10 @@ impl AccessControl {
     /// Turns the rejection of a caller that keeps trying new tokens into 429. A valid token is
     /// never throttled, so its length is the defence against guessing.
     fn throttle(&self, rejection: AccessDenied, request: &Request) -> AccessDenied {
-        let token = request.headers().get(header::AUTHORIZATION);
-        let Some(token) = token.filter(|_| rejection == AccessDenied::WrongToken) else {
+        if rejection != AccessDenied::WrongToken {
+            return rejection;
+        }
+        let Some(token) = request.headers().get(header::AUTHORIZATION) else {
             return rejection;
         };
         let login = Login {
@@ -346,10 +348,9 @@ impl AccessControl {
                 (Role::View, principal)
             }
             _ if first.is_none() => return Err(AccessDenied::TokenRequired),
+            _ if second.is_some() => return Err(AccessDenied::WrongToken),
             _ => {
-                let single_header = first.filter(|_| second.is_none());
-                let Some((number, role)) = single_header.and_then(|value| settings.role(value))
-                else {
+                let Some((number, role)) = first.and_then(|value| settings.role(value)) else {
                     return Err(AccessDenied::WrongToken);
                 };
                 (role, format!("token {number}"))

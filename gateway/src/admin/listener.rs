@@ -212,9 +212,12 @@ impl ClientInfo {
     /// Protects the connection of an authorized caller from eviction. Returns `false` if there are
     /// too many such connections.
     pub(super) fn mark_authorized(&self) -> bool {
-        let Some(slot) = self.slot.as_ref().filter(|_| self.is_pending()) else {
+        let Some(slot) = &self.slot else {
             return true;
         };
+        if !self.is_pending() {
+            return true;
+        }
         let Ok(acquired) = Arc::clone(&slot.slots).try_acquire_owned() else {
             return false;
         };

@@ -69,11 +69,11 @@ impl Paging {
         };
         let has_more = all.len() > start + self.limit();
         let items: Vec<T> = all.into_iter().skip(start).take(self.limit()).collect();
-        let last = items.last().map(|item| key(item).to_string());
-        Page {
-            cursor: last.filter(|_| has_more),
-            items,
-        }
+        let cursor = match items.last() {
+            Some(last) if has_more => Some(key(last).to_string()),
+            _ => None,
+        };
+        Page { items, cursor }
     }
 }
 

@@ -104,7 +104,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
             }
         }
     };
-    let Some(config) = config.filter(|_| code == OK) else {
+    if code != OK {
+        return code;
+    }
+    let Some(config) = config else {
         return code;
     };
     if let Some(url) = &arguments.diff {

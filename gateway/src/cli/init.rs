@@ -243,7 +243,10 @@ impl GeneratedConfig {
 
     /// Returns the error for a URL that points into the gateway's own container.
     fn unreachable_from_container(&self, url: &BrokerUrl) -> Option<String> {
-        let network = self.container_network().filter(|_| url.is_local())?;
+        if !url.is_local() {
+            return None;
+        }
+        let network = self.container_network()?;
         Some(format!(
             "on network {network}, {url} points to the gateway's own container: use the broker's \
              container name or host name, or `--network host`"

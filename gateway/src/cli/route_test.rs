@@ -92,13 +92,12 @@ impl Arguments {
             .and_then(|file| file.metadata().ok())
             .map(|file| file.len());
         let large_size = size.filter(|size| *size > MAX_PAYLOAD_BYTES);
-        if large_size.is_some() {
+        let payload = if large_size.is_some() {
             terminal::note("the file is too large to send; testing with zero bytes of its size");
-        }
-        let payload = file
-            .filter(|_| large_size.is_none())
-            .map(read_payload)
-            .transpose()?;
+            None
+        } else {
+            file.map(read_payload).transpose()?
+        };
         Ok(json!({
             "topic": self.topic,
             "payload": content.message,
@@ -184,7 +183,9 @@ fn run_file(config: &Config, file: &Path) -> Result<u8, u8> {
             .unwrap_or_else(|| format!("test {number}"));
         let details = String::from_iter(differences.iter().map(|line| format!("\n  {line}")));
         terminal::out(format!("{verdict} {}: {name}{details}", test.route));
-        failed += usize::from(!differences.is_empty());
+        if !differences.is_empty() {
+            failed += 1;
+        }
     }
     terminal::out(format!("{} passed, {failed} failed", tests.len() - failed));
     Ok(if failed == 0 { OK } else { FAILED })

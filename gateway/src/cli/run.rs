@@ -107,10 +107,8 @@ pub(super) fn block_on<T>(runtime: Runtime, running: impl Future<Output = T>) ->
 
 /// Returns the exit code of a run, and prints a startup error that was not logged.
 pub(super) fn finish(report: &ExitReport) -> u8 {
-    if let Some(reason) = report
-        .reason
-        .as_ref()
-        .filter(|_| !tracing::enabled!(tracing::Level::ERROR))
+    if let Some(reason) = &report.reason
+        && !tracing::enabled!(tracing::Level::ERROR)
     {
         terminal::fail_with(reason);
     }

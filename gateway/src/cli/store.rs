@@ -244,16 +244,18 @@ pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> 
 /// Prints the damage, and returns the number of lost records if there is any damage.
 fn print_findings(findings: &Findings) -> Option<u64> {
     let findings = findings.list();
+    if findings.is_empty() {
+        return None;
+    }
     for damage in &findings {
         let file = &damage.file;
         let kind = damage.kind;
         let records = damage.records;
         terminal::out(format!("{file}: {kind} (records: {records})"));
     }
-    let records = findings
-        .iter()
-        .map(|damage| damage.records * u64::from(damage.kind.is_loss()));
-    records.reduce(u64::saturating_add)
+    let losses = findings.iter().filter(|damage| damage.kind.is_loss());
+    let records = losses.map(|damage| damage.records);
+    Some(records.fold(0, u64::saturating_add))
 }
 
 fn print_previous(previous: Option<PathBuf>) {

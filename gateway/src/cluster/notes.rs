@@ -127,9 +127,12 @@ pub(super) async fn exchange(
                 *shared = newest;
             }
         });
-        let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();
-        let pages = page(0).chain(page(offset.max(BAN_PAGE)));
-        own.bans = Vec::from_iter(pages.filter(|_| !is_shared));
+        own.bans = if is_shared {
+            Vec::new()
+        } else {
+            let page = |start| latest.iter().skip(start).take(BAN_PAGE).cloned();
+            page(0).chain(page(offset.max(BAN_PAGE))).collect()
+        };
         notes.send_replace(serde_json::to_value(&own).expect("the keys are strings"));
     }
 }

@@ -195,7 +195,9 @@ impl Cluster {
         if self.is_intact(&*log, checkpoints).await? {
             return Ok(Ok("is intact"));
         }
-        checkpoints.copy = checkpoints.copy.filter(|_| settings.path.is_dir());
+        if !settings.path.is_dir() {
+            checkpoints.copy = None;
+        }
         let is_complete = checkpoints.copy >= Some(checkpoints.known);
         let source: Arc<dyn Store> = match checkpoints.copy {
             Some(_) if is_complete || accepts_loss => open(&settings).await?,

@@ -19,10 +19,12 @@ pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<Credenti
     let mut credentials: Vec<CredentialConfig> = Vec::new();
     for section in root.sections("credential") {
         let errors = out.error_count();
-        let parsed = section.parse::<CredentialConfig>(out);
-        let Some(credential) = parsed.filter(|_| out.error_count() == errors) else {
+        let Some(credential) = section.parse::<CredentialConfig>(out) else {
             continue;
         };
+        if out.error_count() > errors {
+            continue;
+        }
         credential.check(&section, out);
         let has_callout =
             |other: &CredentialConfig| other.http.is_some() && other.tenant == credential.tenant;
@@ -62,7 +64,8 @@ pub(super) fn read(
             report!(out, error "E050" at rule.section.value("principals"), "`principals` is empty";
                 help: "list the clients, as in `principals = [\"user:alice\"]`");
         }
-        if let Some(rate) = rule.rate.filter(|_| parsed_without_errors)
+        if parsed_without_errors
+            && let Some(rate) = rule.rate
             && rate.messages_per_second.is_none()
             && rate.bytes_per_second.is_none()
         {
@@ -89,11 +92,11 @@ pub(super) fn read(
         }
         rules.push(rule);
     }
-    let has_no_errors = out.error_count() == errors;
-    if has_no_errors {
-        overlap::check(&rules, out);
+    if out.error_count() > errors {
+        return rules;
     }
-    for AnyInstance { name, section, .. } in listeners.into_iter().filter(|_| has_no_errors) {
+    overlap::check(&rules, out);
+    for AnyInstance { name, section, .. } in listeners {
         if !rules.iter().any(|rule| rule.applies_to(name)) {
             report!(out, warning "W012" at section.location(),
                 "no ACL rule applies to listener `{name}`, so it denies everything";
@@ -181,13 +184,10 @@ fn find_filter_typo<'a>(
         .iter()
         .filter(|adapter| adapter.role == RoleKind::Listener && adapter.end_key.is_some());
     let mut candidates = rule_adapters.iter().copied().chain(peer_adapters);
-    let is_valid =
-        candidates.any(|adapter| validates_patterns(adapter) && accepts(adapter, pattern));
-    rule_adapters
-        .iter()
-        .copied()
-        .find(has_filters)
-        .filter(|_| !is_valid)
+    if candidates.any(|adapter| validates_patterns(adapter) && accepts(adapter, pattern)) {
+        return None;
+    }
+    rule_adapters.iter().copied().find(has_filters)
 }
 
 /// Reports keys that a listener would ignore.
@@ -205,9 +205,12 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
             help: "remove `rate`");
     }
     for key in ["client_id", "rate", "retain", "will", "ordered"] {
+        if !rule.section.has(key) {
+            continue;
+        }
         let enforces = |listener: &&&AnyInstance| listener.adapter.acl_keys.contains(&key);
         let ignoring = listeners.iter().find(|listener| !enforces(listener));
-        let Some(listener) = ignoring.filter(|_| rule.section.has(key)) else {
+        let Some(listener) = ignoring else {
             continue;
         };
         let help = match listeners.iter().find(enforces) {

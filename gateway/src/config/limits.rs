@@ -239,7 +239,9 @@ pub(super) fn apply_message_size_limits(
         };
         let default = Size::new(needed.max(general));
         let limit = listener.max_message_bytes.get_or_insert(default).as_u64();
-        if let Some(route) = largest.filter(|_| limit < needed) {
+        if limit < needed
+            && let Some(route) = largest
+        {
             let limit = format_size(limit);
             let needed = format_size(needed);
             report!(out, warning "W015" at location,
@@ -267,8 +269,10 @@ pub fn check_series(config: &Config, out: &mut Diagnostics) {
 pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     let root = &config.loaded.root;
     let settings = &config.settings;
-    let is_checked = !config.loaded.input.allow_overcommit;
-    let Some(memory) = settings.machine_memory.filter(|_| is_checked) else {
+    if config.loaded.input.allow_overcommit {
+        return;
+    }
+    let Some(memory) = settings.machine_memory else {
         return;
     };
     let (sessions, routes) = worst_case_memory(config);

@@ -456,10 +456,13 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let socket = admin
         .socket
         .filter(|socket| socket.required || is_data_dir_known);
-    let bind = admin::address(&section, &mut out).filter(|_| is_bind_known);
+    let bind = match admin::address(&section, &mut out) {
+        Some(bind) if is_bind_known => Ok(bind),
+        _ => Err(out),
+    };
     AdminLocation {
         socket: socket.map(|socket| socket.path),
-        bind: bind.ok_or(out),
+        bind,
         token: admin.token,
         uses_tls: section.has("cert_file"),
     }

@@ -202,9 +202,12 @@ pub fn defaults(config: &Config) -> Vec<DefaultKey> {
                 // do not apply.
                 let parent = key.path.rsplit_once('.').map(|(parent, _)| parent);
                 let applies = !table.repeated || parent.is_none_or(|parent| section.has(parent));
-                let path = section.key(&key.path).path().to_owned();
-                let value = key.default().filter(|_| applies).cloned();
-                defaults.extend(value.map(|value| DefaultKey { path, value }));
+                if applies && let Some(value) = key.default() {
+                    defaults.push(DefaultKey {
+                        path: section.key(&key.path).path().to_owned(),
+                        value: value.clone(),
+                    });
+                }
             }
         }
     }

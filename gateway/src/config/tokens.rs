@@ -83,8 +83,10 @@ pub fn token_digest(secret: &Secret) -> Option<[u8; 32]> {
 /// Splits `WORD:DIGEST`.
 fn split_line(line: &str) -> Option<(&str, [u8; 32])> {
     let (word, digest) = line.trim_end().split_once(':')?;
-    let is_word = word.bytes().all(|byte| byte.is_ascii_alphabetic());
-    Some((word, parse_digest(digest).filter(|_| is_word)?))
+    if !word.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+        return None;
+    }
+    Some((word, parse_digest(digest)?))
 }
 
 fn parse_digest(hex: &str) -> Option<[u8; 32]> {

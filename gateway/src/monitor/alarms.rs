@@ -364,7 +364,8 @@ mod tests {
 
     #[test]
     fn clock_jump_alarm_lasts_ten_minutes() {
-        let (now, wall) = (Instant::now(), SystemTime::now());
+        let now = Instant::now();
+        let wall = SystemTime::now();
         for stepped in [wall + CLOCK_STEP * 2, wall - CLOCK_STEP * 2] {
             let mut alarms = Alarms::default();
             assert_eq!(alarms.clock_step(now, wall - DAY), None);

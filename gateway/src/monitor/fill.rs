@@ -223,8 +223,10 @@ impl GatewayState {
         levels.extend(queues.filter(|level| level.fill_ratio > 0.0));
         let trends = self.monitor.fill_trends.lock();
         for level in &mut levels {
-            let trend = trends.get(&level.key()).filter(|_| !level.refuses_writes);
-            level.full_in_seconds = trend.and_then(|trend| trend.full_in_seconds);
+            level.full_in_seconds = match trends.get(&level.key()) {
+                Some(trend) if !level.refuses_writes => trend.full_in_seconds,
+                _ => None,
+            };
         }
         levels
     }

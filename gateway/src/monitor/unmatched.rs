@@ -199,7 +199,9 @@ fn patterns(config: &RouteConfig) -> Vec<&str> {
     let filters = source.filters.iter().chain(&source.prefixes);
     let mut patterns = Vec::from_iter(filters.map(String::as_str));
     patterns.retain(|filter| !filter.is_empty() && Some(*filter) != source.syntax.wildcards()[1]);
-    if let Some(from) = config.from.as_ref().filter(|_| patterns.is_empty()) {
+    if patterns.is_empty()
+        && let Some(from) = &config.from
+    {
         patterns.extend(NAME_KEYS.iter().find_map(|key| from.section.text(key)));
     }
     patterns

@@ -138,7 +138,7 @@ pub(super) async fn run(
                 if !is_reloading {
                     gateway.release_unused_routes();
                 }
-                let (state, config) = (&gateway.state, &gateway.config);
+                let state = &gateway.state;
                 state.tick();
                 gateway.manager.ping_watchdog();
                 gateway.manager.tick(state.is_ready(), || gateway.status_line());
@@ -146,7 +146,7 @@ pub(super) async fn run(
                 logging::tick(now);
                 counters.summarize_suppressed(now);
                 if !gateway.is_standby() {
-                    counters.check(state, config, now);
+                    counters.check(state, &gateway.config, now);
                     check_strict_start(state, start, &failed);
                 }
             }
@@ -165,7 +165,11 @@ fn stop_after_panic(gateway: &Gateway, error: &JoinError) -> ShutdownRequest {
 
 fn check_strict_start(state: &GatewayState, start: Instant, failed: &CancellationToken) {
     let is_overdue = start.elapsed() >= STRICT_START_TIMEOUT;
-    if let Some(broker) = state.pending_broker().filter(|_| is_overdue) {
+    // `pending_broker` also ends the wait once all brokers have connected, so it must be called
+    // before the timeout too.
+    if let Some(broker) = state.pending_broker()
+        && is_overdue
+    {
         let err = broker.reason.as_deref();
         error!(
             code = "LIF013",

@@ -46,12 +46,16 @@ impl RouteShared {
 
     pub(crate) fn orphan(self: &Arc<Self>) -> Result<Orphan, OrphanError> {
         let storage = self.storage.clone().ok_or(OrphanError::NotFound)?;
-        let exclusive = Arc::clone(&self.orphan_lock).try_lock_owned().ok();
-        let exclusive = exclusive.filter(|_| self.is_stopped());
+        let exclusive = Arc::clone(&self.orphan_lock)
+            .try_lock_owned()
+            .map_err(|_| OrphanError::Busy)?;
+        if !self.is_stopped() {
+            return Err(OrphanError::Busy);
+        }
         Ok(Orphan {
             route: Arc::clone(self),
             storage,
-            _exclusive: exclusive.ok_or(OrphanError::Busy)?,
+            _exclusive: exclusive,
         })
     }
 }

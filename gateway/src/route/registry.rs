@@ -186,9 +186,11 @@ impl RouteRegistry {
         };
         for route in &config.routes {
             let id = &route.route.id;
-            let unchanged = active.get(id).filter(|_| !rebuilt_routes.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
-            let handle = unchanged.cloned().unwrap_or_else(|| self.new_handle(route));
+            let handle = match active.get(id) {
+                Some(unchanged) if !rebuilt_routes.contains(id) => Arc::clone(unchanged),
+                _ => self.new_handle(route),
+            };
             table.routes.push(handle);
         }
         Arc::new(table)
@@ -295,11 +297,12 @@ impl RouteRegistry {
         if let Some(persistence) = &self.persistence {
             persistence.set_tenant(id, route.config().route.tenant.as_ref());
         }
-        let forwards = route.config().dead_letter_to == DeadLetterTo::Route;
-        let dead_letter_route = table.get(&RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}")));
-        let dead_letter_route = dead_letter_route
-            .filter(|_| forwards)
-            .map(|dead_letter_route| &**dead_letter_route);
+        let dead_letter_route = if route.config().dead_letter_to == DeadLetterTo::Route {
+            let dead_letter_id = RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}"));
+            table.get(&dead_letter_id).map(|handle| &**handle)
+        } else {
+            None
+        };
         route.update_dependent_state(
             &config.routes,
             (&config.acl, &self.process.security),

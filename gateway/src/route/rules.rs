@@ -153,12 +153,12 @@ impl RouteRules {
     ) -> Result<(), (Outcome, Reason)> {
         let is_final = envelope.original == Original::Unavailable;
         // Filter first, so that an excluded message cannot become a dead letter.
-        let evaluated = match self.pipeline.as_ref().filter(|_| !is_final) {
-            Some(pipeline) => match evaluate(pipeline, envelope, steps) {
+        let evaluated = match &self.pipeline {
+            Some(pipeline) if !is_final => match evaluate(pipeline, envelope, steps) {
                 Err(filtered @ (Outcome::Filtered, _)) => return Err(filtered),
                 evaluated => Some(evaluated),
             },
-            None => None,
+            _ => None,
         };
         // An echo is filtered even if an expression fails on it.
         let loop_check = self.loops.check_and_mark(&self.route, envelope);

@@ -91,12 +91,15 @@ impl DeadLetterIndex {
     pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
         let message = &row.message;
         let causes = [DropCause::TooLarge, DropCause::BadPayload];
-        let subscription = message.headers.get(SUBSCRIPTION_HEADER);
-        let overflowed = subscription.filter(|_| row.cause == DropCause::StoreFull.as_str());
+        let is_overflow = row.cause == DropCause::StoreFull.as_str();
+        let overflow_of = match message.headers.get(SUBSCRIPTION_HEADER) {
+            Some(path) if is_overflow => Some(self.hasher.hash_one(path)),
+            _ => None,
+        };
         // A message that reached an expression or the destination was read, and may be empty.
         let was_read = row.attempts > 0 || row.error.starts_with(EvalError::PREFIX);
         DeadLetterUsage {
-            overflow_of: overflowed.map(|path| self.hasher.hash_one(path)),
+            overflow_of,
             lacks_payload: message.payload.is_empty()
                 && !was_read
                 && causes.iter().any(|cause| cause.as_str() == row.cause),
@@ -166,7 +169,10 @@ impl DeadLetterIndex {
             }
             let victim = match bounds.on_full {
                 _ if is_overflow => {
-                    let subscriptions = self.overflow.values().filter(|_| bounds.evicts_overflow);
+                    if !bounds.evicts_overflow {
+                        return None;
+                    }
+                    let subscriptions = self.overflow.values();
                     let (_, numbers) = subscriptions.max_by_key(|(_, numbers)| numbers.len())?;
                     *numbers.first()?
                 }

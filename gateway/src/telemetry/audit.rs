@@ -113,12 +113,12 @@ impl AuditLog {
                     if lost_total > reported {
                         line.insert("lost_before".into(), (lost_total - reported).into());
                     }
-                    let result = match chain.overflow_path().filter(|_| is_rejection) {
-                        None => chain.write(line),
-                        Some(path) => overflow
+                    let result = match chain.overflow_path() {
+                        Some(path) if is_rejection => overflow
                             .take()
                             .map_or_else(|| ChainWriter::open(&path, &writer_settings), Ok)
                             .and_then(|chain| overflow.insert(chain).write(line)),
+                        _ => chain.write(line),
                     };
                     if let Err(error) = result {
                         lost_count.fetch_add(1, Ordering::Relaxed);
@@ -191,7 +191,9 @@ impl AuditLog {
         rejections.written += 1;
         let omitted = std::mem::take(&mut rejections.omitted);
         drop(windows);
-        if let Some(details) = details.as_object_mut().filter(|_| omitted > 0) {
+        if omitted > 0
+            && let Some(details) = details.as_object_mut()
+        {
             details.insert("left_out_before".into(), omitted.into());
         }
         let event = listener.map_or("admin-refused", |_| "refused");

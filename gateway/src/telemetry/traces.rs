@@ -212,6 +212,6 @@ struct HopResult {
 
 impl HopResult {
     fn spans(&self) -> usize {
-        2 + usize::from(self.sent_at.is_some())
+        if self.sent_at.is_some() { 3 } else { 2 }
     }
 }

@@ -325,9 +325,11 @@ fn follow(mut root: Value, diagnostic: &Diagnostic) -> Option<Value> {
         ("remove ", Some(key)) => drop(table.remove(key)?),
         (words, None) if words.starts_with("remove it;") => drop(table.remove(key)?),
         ("write " | "use a value in that range, such as ", Some(assignment)) => {
-            let is_example = ["...", "HEX", "PORT", "NAME", "/events"];
-            let is_example = is_example.iter().any(|word| assignment.contains(word));
-            let mut assignment = assignment.parse::<Table>().ok().filter(|_| !is_example)?;
+            let placeholders = ["...", "HEX", "PORT", "NAME", "/events"];
+            if placeholders.iter().any(|word| assignment.contains(word)) {
+                return None;
+            }
+            let mut assignment = assignment.parse::<Table>().ok()?;
             *table.get_mut(key)? = assignment.remove(key)?;
         }
         _ => return None,

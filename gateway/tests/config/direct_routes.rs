@@ -85,7 +85,9 @@ fn every_source_and_destination_pair_is_a_route_or_an_error() {
             if let Ok((config, _)) = load_with(&text, &[]) {
                 let route = &config.routes[0];
                 valid_routes += 1;
-                request_routes += usize::from(route.route.is_request);
+                if route.route.is_request {
+                    request_routes += 1;
+                }
             }
         }
     }

@@ -25,10 +25,13 @@ const COMMON_KEYS: &[(&str, &[&str])] = &[
 /// Returns the heading of a key, its type and default, its description, and its values.
 fn entry(key: &KeyReference) -> String {
     let path = &key.path;
-    let name = match key.schema["x-type"] == "secret" {
-        _ if key.schema.get("x-form-of").is_some() => return String::new(),
-        true => format!("`{path}_env`, `{path}_file`, `{path}`"),
-        false => format!("`{path}`"),
+    if key.schema.get("x-form-of").is_some() {
+        return String::new();
+    }
+    let name = if key.schema["x-type"] == "secret" {
+        format!("`{path}_env`, `{path}_file`, `{path}`")
+    } else {
+        format!("`{path}`")
     };
     let default = match (path.rsplit_once('.'), &key.default) {
         (Some((table, _)), _) if key.is_required => format!("; required in `{table}`"),

@@ -324,7 +324,9 @@ fn random_two_way_bridges_have_no_echo() {
                 let copy = written(first, &topic);
                 if reads(second, &copy) {
                     let is_echo = reads(first, &written(second, &copy));
-                    echoes += usize::from(is_echo);
+                    if is_echo {
+                        echoes += 1;
+                    }
                     let is_filtered = gateway.is_filtered(second, &copy, &via);
                     assert_eq!(
                         is_filtered, is_echo,

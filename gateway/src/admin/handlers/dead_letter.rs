@@ -178,9 +178,10 @@ pub(in crate::admin) async fn list(
         let Some(queue) = route.dead_letters() else {
             continue;
         };
-        let mut after = from
-            .filter(|_| start == Some(index))
-            .map(|(_, number)| number);
+        let mut after = match from {
+            Some((_, number)) if start == Some(index) => Some(number),
+            _ => None,
+        };
         // Load one at a time: payloads can be large, and are dropped unless requested.
         while let Some(number) = queue.number_after(after) {
             has_more = items.len() == limit || bytes >= PAGE_BYTES;
@@ -197,10 +198,10 @@ pub(in crate::admin) async fn list(
             }
         }
     }
-    let cursor = items
-        .last()
-        .filter(|_| has_more)
-        .map(|view| view.id.clone());
+    let cursor = match items.last() {
+        Some(last) if has_more => Some(last.id.clone()),
+        _ => None,
+    };
     Ok(Json(Page { items, cursor }))
 }
 

@@ -135,6 +135,10 @@ impl TestResult {
         let is_new = config.options.transform.is_some() || envelope.is_part;
         let payload = is_new.then_some(&envelope.payload);
         let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
+        let payload_hex = match (payload, text) {
+            (Some(binary), None) => Some(HEX.encode(binary)),
+            _ => None,
+        };
         Self {
             result: "sent".to_owned(),
             name: Some(name),
@@ -144,9 +148,7 @@ impl TestResult {
                 .collect(),
             ordering_key: ordering_key.map(Into::into),
             payload: text.map(str::to_owned),
-            payload_hex: payload
-                .filter(|_| text.is_none())
-                .map(|payload| HEX.encode(payload)),
+            payload_hex,
             ..Self::default()
         }
     }

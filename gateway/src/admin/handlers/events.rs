@@ -41,11 +41,11 @@ pub(in crate::admin) async fn refusals(
         .before(before.unwrap_or(u64::MAX), paging.limit() + 1);
     let has_more = items.len() > paging.limit();
     items.truncate(paging.limit());
-    let last = items.last().map(|line| line.id.to_string());
-    Json(Page {
-        cursor: last.filter(|_| has_more),
-        items,
-    })
+    let cursor = match items.last() {
+        Some(last) if has_more => Some(last.id.to_string()),
+        _ => None,
+    };
+    Json(Page { items, cursor })
 }
 
 /// Streams server-sent events: `state`, `rates` (once a second), `refusal`, `alarm` and `reload`.

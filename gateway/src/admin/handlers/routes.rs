@@ -212,13 +212,16 @@ impl RouteView {
 fn quantile(histogram: &LatencyCounts, fraction: f64) -> Option<f64> {
     let counts: Vec<u64> = histogram.counts().into_iter().collect();
     let total: u64 = counts.iter().sum();
+    if total == 0 {
+        return None;
+    }
     let mut below = 0;
     let bounds = LATENCY_BUCKETS.into_iter().chain([f64::MAX]);
     let mut found = bounds.zip(counts).filter(|(_, count)| {
         below += count;
         below as f64 >= total as f64 * fraction
     });
-    let (bound, _) = found.next().filter(|_| total > 0)?;
+    let (bound, _) = found.next()?;
     // Clamp the overflow bucket to the largest finite bound.
     Some(bound.min(LATENCY_BUCKETS[LATENCY_BUCKETS.len() - 1]))
 }

@@ -64,7 +64,9 @@ impl<'a> Progress<'a> {
             return;
         }
         // The line may be too long for the terminal, so a new problem also gets a line of its own.
-        if let Some(problem) = problem.as_ref().filter(|_| problem != self.problem) {
+        if problem != self.problem
+            && let Some(problem) = &problem
+        {
             terminal::out(format!("{CLEAR_LINE}{problem}"));
         }
         self.problem = problem;

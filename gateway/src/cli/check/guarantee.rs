@@ -33,9 +33,10 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
     let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));
     let note = shown.map_or_else(String::new, |loss| format!("; {}", loss.detail));
     let is_subscribed = spec.source_route().delivery == DeliveryClass::AtLeastOnce;
-    let subscription = spec.source.subscription_note;
-    let subscription = subscription.filter(|_| is_subscribed && !spec.route.is_request);
-    let subscription = subscription.map_or_else(String::new, |note| format!("; {note}"));
+    let subscription = match spec.source.subscription_note {
+        Some(note) if is_subscribed && !spec.route.is_request => format!("; {note}"),
+        _ => String::new(),
+    };
     format!(
         "route {}: {delivery}{caveat}; {}{note}{subscription}",
         spec.route.name,

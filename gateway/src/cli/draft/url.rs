@@ -71,10 +71,10 @@ impl BrokerUrl {
         let found = crate::registry::adapters().into_iter().find_map(find);
         let (protocol, setup, scheme) = found.ok_or(UrlError::Form)?;
         // The path and query of a destination may contain `@`. Its adapter validates them.
-        let end = rest
-            .find(['/', '?'])
-            .filter(|_| setup.is_destination_only());
-        let (rest, resource) = rest.split_at(end.unwrap_or(rest.len()));
+        let (rest, resource) = match rest.find(['/', '?']) {
+            Some(end) if setup.is_destination_only() => rest.split_at(end),
+            _ => (rest, ""),
+        };
         let (login, rest) = match rest.rsplit_once('@') {
             Some(_) if !setup.has_login => return Err(UrlError::NoLogin(setup.product)),
             Some((login, rest)) => (Login::parse(login)?, rest),

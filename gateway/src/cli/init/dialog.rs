@@ -101,7 +101,9 @@ impl<'a> Dialog<'a> {
         let mut anonymous_attempts = 0;
         while broker.setup().has_login {
             self.ask_for_login(generated, &mut broker, std::mem::take(&mut login))?;
-            anonymous_attempts += u32::from(broker.user.is_none());
+            if broker.user.is_none() {
+                anonymous_attempts += 1;
+            }
             broker.extra.clear();
             if broker.password.is_some() && !broker.url.scheme.tls && !broker.url.is_local() {
                 let question = "This URL has no TLS. Send the password in clear text?";

@@ -110,38 +110,16 @@ impl JoinedBroker {
 pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments) -> Result<(), u8> {
     let mut members = joined_brokers(generated)?;
     let has_brokers = !members.is_empty();
-    for (index, member) in members.iter().enumerate().filter(|_| !arguments.weida_only) {
-        if members[..index]
-            .iter()
-            .any(|earlier| earlier.has_same_destination(member))
-        {
-            return Err(terminal::usage(format!(
-                "{} is listed twice, which would duplicate messages: list it once and add more \
-                 routes to the generated file",
-                member.broker.url
-            )));
-        }
+    if !arguments.weida_only {
+        reject_duplicates(&members)?;
     }
     members.extend(add_clients(
         generated,
         arguments,
         has_brokers && !arguments.weida_only,
     )?);
-    // Two routes that read one queue would each get half of its messages.
-    let fan_out_sources = members
-        .iter()
-        .filter(|member| member.broker.setup().join.supports_fan_out);
-    for source in fan_out_sources.filter(|_| !arguments.weida_only) {
-        let others = members
-            .iter()
-            .filter(|member| member.broker.name != source.broker.name);
-        for sink in others.filter_map(JoinedBroker::sink) {
-            let from = match sink.broker.as_deref() {
-                Some(CLIENT_LISTENER) => source.live_source(),
-                _ => source.source(),
-            };
-            generated.draft.add_route(from, sink);
-        }
+    if !arguments.weida_only {
+        add_routes_between(generated, &members);
     }
     if crate::registry::adapters()
         .iter()
@@ -156,6 +134,43 @@ pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments)
         );
     }
     Ok(())
+}
+
+/// Fails if two members write to the same destination.
+fn reject_duplicates(members: &[JoinedBroker]) -> Result<(), u8> {
+    for (index, member) in members.iter().enumerate() {
+        if members[..index]
+            .iter()
+            .any(|earlier| earlier.has_same_destination(member))
+        {
+            return Err(terminal::usage(format!(
+                "{} is listed twice, which would duplicate messages: list it once and add more \
+                 routes to the generated file",
+                member.broker.url
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Adds a route from each member that supports fan-out to every other member.
+fn add_routes_between(generated: &mut GeneratedConfig, members: &[JoinedBroker]) {
+    // Two routes that read one queue would each get half of its messages.
+    let fan_out_sources = members
+        .iter()
+        .filter(|member| member.broker.setup().join.supports_fan_out);
+    for source in fan_out_sources {
+        let others = members
+            .iter()
+            .filter(|member| member.broker.name != source.broker.name);
+        for sink in others.filter_map(JoinedBroker::sink) {
+            let from = match sink.broker.as_deref() {
+                Some(CLIENT_LISTENER) => source.live_source(),
+                _ => source.source(),
+            };
+            generated.draft.add_route(from, sink);
+        }
+    }
 }
 
 fn joined_brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {

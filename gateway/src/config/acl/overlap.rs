@@ -46,6 +46,11 @@ fn adds_nothing(rule: &AclRule, wider: &AclRule) -> bool {
     let is_within = |patterns: &[String], wider: &[String]| {
         patterns.iter().all(|pattern| is_included(pattern, wider))
     };
+    let client_id_matters = if rule.publish.is_empty() && rule.subscribe.is_empty() {
+        rule.client_id.is_some()
+    } else {
+        wider.client_id.is_some()
+    };
     let has_other_effect = !rule.deny_publish.is_empty()
         || !rule.deny_subscribe.is_empty()
         || rule.rate.is_some()
@@ -54,10 +59,7 @@ fn adds_nothing(rule: &AclRule, wider: &AclRule) -> bool {
         // These make an exception from the wider rule, or limit it.
         || wider.retain.is_some()
         || wider.will.is_some()
-        || match rule.publish.is_empty() && rule.subscribe.is_empty() {
-            true => rule.client_id.is_some(),
-            false => wider.client_id.is_some(),
-        };
+        || client_id_matters;
     !has_other_effect
         && (!wider.publish.is_empty() || !wider.subscribe.is_empty())
         && is_within(&rule.publish, &wider.publish)

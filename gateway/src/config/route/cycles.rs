@@ -187,7 +187,10 @@ impl<'a> Edge<'a> {
         if !matches!(sink.node, GraphNode::Broker(_)) {
             return true;
         }
-        let from = reader.route.from.as_ref().filter(|_| sink.rejects_cycles);
+        if !sink.rejects_cycles {
+            return false;
+        }
+        let from = reader.route.from.as_ref();
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
         let is_fixed = self.route.route.topic.is_static() || sink.fixed_destination;
         let topic_selects_queue = sink.namespace.as_deref() == Some("");

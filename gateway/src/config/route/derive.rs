@@ -501,7 +501,9 @@ fn parse_template(
         ),
         Ok(template) => match find_filter_mismatch(&template) {
             None => {
-                if let Some(help) = correction.as_ref().filter(|_| text.contains("{{")) {
+                if let Some(help) = &correction
+                    && text.contains("{{")
+                {
                     report!(out, warning "W022" at location,
                         "double braces are literal text, not a placeholder"; help: "{help}");
                 }

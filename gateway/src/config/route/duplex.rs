@@ -35,8 +35,12 @@ impl RouteLoader<'_> {
         let mut scope = self.end_scope(&id);
         let is_duplex =
             |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
-        let address_key =
-            |end: &AnyEnd| end.adapter.end_key.filter(|_| !end.section.has("pattern"));
+        let address_key = |end: &AnyEnd| {
+            if end.section.has("pattern") {
+                return None;
+            }
+            end.adapter.end_key
+        };
         let from = route.from.as_ref()?;
         let to = &route.to;
         let section = route.section.without(&["to.topic"]);

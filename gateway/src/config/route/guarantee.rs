@@ -190,7 +190,9 @@ impl RouteDraft {
     /// no effect.
     pub(super) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
         let obstacle = self.at_least_once_obstacle(self.options.idempotent);
-        if let Some(reason) = obstacle.filter(|_| self.is_reliable()) {
+        if let Some(reason) = obstacle
+            && self.is_reliable()
+        {
             let help = match self.at_least_once_obstacle(true) {
                 Some(_) => "remove `delivery` to get at-most-once",
                 None => "remove `delivery`, or set `idempotent = true` if that is harmless",

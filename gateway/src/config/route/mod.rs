@@ -256,8 +256,13 @@ impl RouteConfig {
     #[must_use]
     pub fn max_buffered_bytes(&self) -> u64 {
         let report = self.options.report.as_ref();
-        let holds = report.is_some_and(|report| report.min_interval.is_some());
-        let copies = 1 + u64::from(self.overflow == Overflow::Spill) + u64::from(holds);
+        let mut copies = 1;
+        if self.overflow == Overflow::Spill {
+            copies += 1;
+        }
+        if report.is_some_and(|report| report.min_interval.is_some()) {
+            copies += 1;
+        }
         (self.buffer.1 as u64).saturating_mul(copies)
     }
 
@@ -281,7 +286,11 @@ impl RouteConfig {
             && self.source.native_dead_letters != NativeDeadLetters::No
             && !route.is_request;
         let rate = options.rate_limit.filter(|rate| rate.per_second.get() > 0);
-        let request_timeout = route.timeout.filter(|_| route.is_request);
+        let (request_timeout, message_timeout) = if route.is_request {
+            (route.timeout, None)
+        } else {
+            (None, route.timeout)
+        };
         let retry = options.retry;
         RouteSettings {
             requests: request_timeout.map(|timeout| RequestSettings {
@@ -307,7 +316,7 @@ impl RouteConfig {
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
             acks_in_order: self.source.acks_in_order,
             ordering: self.ordering,
-            timeout: route.timeout.filter(|_| !route.is_request),
+            timeout: message_timeout,
             unresponsive_after: attempt_timeout,
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
             on_unroutable: self.on_unroutable,

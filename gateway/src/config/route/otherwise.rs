@@ -73,8 +73,9 @@ fn competes(route: &RouteConfig, other: &RouteConfig) -> bool {
         && !["queue", "consumer", "group", "address"]
             .into_iter()
             .any(is_named);
-    let queue = from.section.text("queue").filter(|_| route.source.is_queue);
-    let has_same_queue = queue.is_some() && queue == other.section.text("queue");
+    let queue = from.section.text("queue");
+    let has_same_queue =
+        route.source.is_queue && queue.is_some() && queue == other.section.text("queue");
     route.source.readers_compete
         && from.section.has("broker")
         && !has_own_queue

@@ -133,12 +133,14 @@ impl TapRecord {
         }
     }
 
-    pub(super) fn finish(self, ending: Ending) -> Self {
+    pub(super) fn finish(mut self, ending: Ending) -> Self {
         let took = ending.at.saturating_duration_since(self.received_at);
+        // The failure of an earlier attempt does not describe a delivered message.
+        if ending.level.is_some() {
+            self.reason = None;
+        }
         Self {
             outcome: ending.outcome,
-            // The failure of an earlier attempt does not describe a delivered message.
-            reason: self.reason.filter(|_| ending.level.is_none()),
             cause: ending.cause.map(|cause| cause.as_str().to_owned()),
             level: ending.level.map(str::to_owned),
             reply: ending.reply,

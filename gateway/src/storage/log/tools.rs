@@ -177,9 +177,12 @@ fn replace(folder: &Path) -> Result<(Import, Option<PathBuf>), FolderError> {
     let names = fs.list()?.into_iter().map(|(name, _)| name);
     let files = names.filter(|name| is_store_file(name));
     let files: Vec<_> = files.map(|name| folder.join(name)).collect();
-    let mut unused = (1..u32::MAX).map(|number| folder.join(format!("replaced-{number}")));
-    let previous = unused.find(|previous| !previous.exists());
-    let previous = previous.filter(|_| !files.is_empty());
+    let previous = if files.is_empty() {
+        None
+    } else {
+        let mut unused = (1..u32::MAX).map(|number| folder.join(format!("replaced-{number}")));
+        unused.find(|previous| !previous.exists())
+    };
     let preserve = || -> io::Result<()> {
         let Some(previous) = &previous else {
             return Ok(());

@@ -393,7 +393,9 @@ fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request
     let mut next = Some(first);
     while let Some(request) = next.take() {
         operations += request.batch.len().max(1);
-        syncing += usize::from(!request.batch.defers_sync());
+        if !request.batch.defers_sync() {
+            syncing += 1;
+        }
         group.push(request);
         if operations < config.group_operations {
             let wait = close_at.saturating_duration_since(Instant::now());

@@ -19,7 +19,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Builds the export request for a batch. `gateway` is the gateway's name.
 pub(super) fn request(gateway: &str, batch: &SpanBatch) -> ExportTraceServiceRequest {
-    let (now, wall) = (Instant::now(), SystemTime::now());
+    let now = Instant::now();
+    let wall = SystemTime::now();
     let wall = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock = |at: Instant| {
         let since_epoch = wall.saturating_sub(now.saturating_duration_since(at));
