@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::config::Time;
+use weida_gateway::cli::Exit;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::process::{ExitStatus, Started};
 use weida_gateway::start;
@@ -100,7 +101,7 @@ async fn gateway_starts_becomes_ready_and_drains() {
         let (report, started) =
             with_timeout(Box::pin(async { tokio::join!(running, watching) })).await;
         assert_eq!(
-            (report.exit, report.exit.code()),
+            (report.exit, Exit::from(report.exit).code()),
             (ExitStatus::Drained, 0),
             "{report:?}"
         );
@@ -133,11 +134,15 @@ async fn startup_failures_have_distinct_exit_codes() {
         .await
     };
     let report = start_on_used_port().await;
-    assert_eq!((report.exit.code(), report.drain), (5, None), "{report:?}");
+    assert_eq!(
+        (Exit::from(report.exit).code(), report.drain),
+        (5, None),
+        "{report:?}"
+    );
     assert!(report.reason.unwrap().contains("locked"));
     drop(lock);
     let report = start_on_used_port().await;
-    assert_eq!(report.exit.code(), 1, "{report:?}");
+    assert_eq!(Exit::from(report.exit).code(), 1, "{report:?}");
     assert!(report.reason.unwrap().contains("weida"));
 }
 

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
-use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, config_input, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
@@ -69,7 +69,7 @@ pub(super) struct AdminClient {
 }
 
 impl AdminClient {
-    pub(super) fn new(global: &GlobalArgs, args: &AdminArgs) -> Result<Self, u8> {
+    pub(super) fn new(global: &GlobalArgs, args: &AdminArgs) -> Result<Self, Exit> {
         let token = args.token_file.as_deref().map(read_token).transpose()?;
         let (endpoint, configured_token) = match &args.url {
             Some(url) => (AdminEndpoint::Url(url.clone(), args.tls.clone()), None),
@@ -79,7 +79,7 @@ impl AdminClient {
             && let Err(error) = http::host(url)
         {
             terminal::fail(&error);
-            return Err(USAGE);
+            return Err(Exit::Usage);
         }
         Ok(Self {
             endpoint,
@@ -109,7 +109,7 @@ impl AdminClient {
     }
 
     /// Returns the JSON response to a request.
-    pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, u8> {
+    pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, Exit> {
         let result = self.try_json(method, path)?;
         result.map_err(|problem| report_problem(&problem))
     }
@@ -119,7 +119,7 @@ impl AdminClient {
         &self,
         method: Method<'_>,
         path: &str,
-    ) -> Result<Result<Value, Value>, u8> {
+    ) -> Result<Result<Value, Value>, Exit> {
         let response = self
             .request(method, path)
             .map_err(|error| self.report_unreachable(&error))?;
@@ -138,7 +138,7 @@ impl AdminClient {
         &self,
         path: &str,
         mut on_line: impl FnMut(&Value) -> ControlFlow<T>,
-    ) -> Result<T, u8> {
+    ) -> Result<T, Exit> {
         let token = self.token.as_ref().map(|token| token.as_str());
         let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
         let result = http::read_lines(&self.endpoint, path, token, parse)
@@ -152,7 +152,7 @@ impl AdminClient {
     }
 
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
-    pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
+    pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, Exit> {
         let mut items = Vec::new();
         let mut cursor = String::new();
         loop {
@@ -179,7 +179,7 @@ impl AdminClient {
     }
 
     /// Fails if the gateway is running as a standby, whose lists are empty.
-    fn reject_standby(&self) -> Result<(), u8> {
+    fn reject_standby(&self) -> Result<(), Exit> {
         let status = self.status();
         let cluster = &status["cluster"];
         if cluster["role"] != "standby" {
@@ -218,23 +218,23 @@ impl AdminClient {
         }
     }
 
-    pub(super) fn report_status(&self, response: &HttpResponse) -> u8 {
+    pub(super) fn report_status(&self, response: &HttpResponse) -> Exit {
         terminal::fail_with(self.explain(response))
     }
 
-    pub(super) fn report_unreachable(&self, error: &HttpError) -> u8 {
+    pub(super) fn report_unreachable(&self, error: &HttpError) -> Exit {
         terminal::fail(error);
         terminal::note(format!(
             "no gateway is reachable at {}: check that it is running, and compare the address \
              with `admin.bind` and its startup log",
             self.endpoint
         ));
-        UNREACHABLE
+        Exit::Unreachable
     }
 }
 
 /// Prints a problem document with its diagnostics, and returns the exit code.
-pub(super) fn report_problem(problem: &Value) -> u8 {
+pub(super) fn report_problem(problem: &Value) -> Exit {
     for diagnostic in as_array(&problem["errors"]) {
         let [file, severity, code, message, help] =
             ["file", "severity", "code", "message", "help"].map(|key| sanitize(&diagnostic[key]));
@@ -275,7 +275,7 @@ pub(super) fn sanitize(value: &Value) -> String {
 }
 
 /// Reads the token from a file, without the trailing newline.
-fn read_token(file: &Path) -> Result<Zeroizing<String>, u8> {
+fn read_token(file: &Path) -> Result<Zeroizing<String>, Exit> {
     let fail = |reason: &dyn Display| {
         terminal::fail_with(format!("--token-file {}: {reason}", file.display()))
     };
@@ -305,7 +305,7 @@ pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
 fn from_config(
     global: &GlobalArgs,
     tls: &TlsFiles,
-) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), u8> {
+) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), Exit> {
     let admin = admin_location(&config_input(global.running_config_file()));
     let token = admin.token.as_ref().and_then(client_token);
     if let Some(socket) = admin.socket
@@ -318,7 +318,7 @@ fn from_config(
         terminal::note(
             "use `--url http://HOST:PORT` to reach a gateway without a configuration file",
         );
-        INVALID
+        Exit::InvalidConfig
     })?;
     if bind.port() == 0 {
         return Err(terminal::usage(

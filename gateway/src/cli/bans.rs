@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 const PATH: &str = "/api/v1/bans";
 
@@ -45,7 +45,7 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     Ok(terminal::out(match &arguments.command {
         None => match client.all_pages(PATH, "")? {

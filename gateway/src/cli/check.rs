@@ -7,7 +7,7 @@ mod orphans;
 
 use clap::{Args, ValueEnum};
 
-use super::{GlobalArgs, INVALID, OK, config_input, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::{check_series, default_file, json_schema, load, summary};
 use crate::registry;
 
@@ -64,7 +64,7 @@ enum Format {
     Json,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Exit {
     if arguments.schema {
         return terminal::out(format!("{:#}", json_schema(&registry::adapters())));
     }
@@ -85,13 +85,17 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     } else {
         report
     };
-    let code = if report.has_errors() { INVALID } else { OK };
+    let code = if report.has_errors() {
+        Exit::InvalidConfig
+    } else {
+        Exit::Success
+    };
     let code = match arguments.format {
         Format::Json => terminal::out(report.to_json()).max(code),
         Format::Text => {
             terminal::report(&report);
             match (code, &config) {
-                (OK, Some(config)) => {
+                (Exit::Success, Some(config)) => {
                     let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
                     lines.push(format!(
                         "{}: valid; {}",
@@ -104,7 +108,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
             }
         }
     };
-    if code != OK {
+    if code != Exit::Success {
         return code;
     }
     let Some(config) = config else {
@@ -113,7 +117,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     if let Some(url) = &arguments.diff {
         let admin = super::admin_client::AdminArgs::new(url, arguments.token_file.as_deref());
         let code = diff::run(global, &admin, &config);
-        if code != OK {
+        if code != Exit::Success {
             return code;
         }
     } else if arguments.format == Format::Text {
@@ -122,6 +126,6 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     if arguments.connect {
         connect::run(&config)
     } else {
-        OK
+        Exit::Success
     }
 }

@@ -9,7 +9,7 @@ use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
 use super::store::{self, fail, progress};
-use super::{GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, terminal};
 use crate::cluster::Cluster;
 use crate::storage::log::FolderError;
 
@@ -46,7 +46,7 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     match &arguments.command {
         Command::Status { admin, json } => {
             let cluster = status(global, admin)?;
@@ -62,7 +62,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 }
 
 /// Returns the cluster as a running gateway sees it.
-fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, u8> {
+fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, Exit> {
     let mut status = AdminClient::new(global, admin)?.json(Method::Get, "/api/v1/status")?;
     match status["cluster"].take() {
         Value::Null => Err(terminal::fail_with("the gateway is not in a cluster")),
@@ -72,7 +72,7 @@ fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, u8> {
 
 /// Loads the configuration for a command that opens the local copy. It needs the secrets of the
 /// cluster's broker, and of no other.
-fn load_cluster(global: &GlobalArgs) -> Result<Cluster, u8> {
+fn load_cluster(global: &GlobalArgs) -> Result<Cluster, Exit> {
     let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
     let broker = format!("broker.{}.", broker.unwrap_or_default());
     let config = global.load(&[&broker, "identity."])?;
@@ -81,7 +81,7 @@ fn load_cluster(global: &GlobalArgs) -> Result<Cluster, u8> {
     cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))
 }
 
-fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<u8, u8> {
+fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<Exit, Exit> {
     let cluster = load_cluster(global)?;
     let status = status(global, &AdminArgs::default()).inspect_err(|_| {
         terminal::note("start all gateways first, so that they can compare their copies");
@@ -109,7 +109,7 @@ pub(super) fn run_store(
     global: &GlobalArgs,
     cluster: &Cluster,
     command: &store::Command,
-) -> Result<u8, u8> {
+) -> Result<Exit, Exit> {
     let config = &cluster.config;
     match command {
         store::Command::Repair { .. } | store::Command::Restore { .. } => Err(terminal::fail_with(
@@ -122,7 +122,7 @@ pub(super) fn run_store(
 }
 
 /// Reads the store from the cluster's log, because a gateway's copy may be incomplete.
-fn back_up(cluster: &Cluster, folder: &Path) -> Result<u8, u8> {
+fn back_up(cluster: &Cluster, folder: &Path) -> Result<Exit, Exit> {
     let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
     let files = folder.read_dir().into_iter().flatten();
     if files.count() > 0 {
@@ -160,7 +160,7 @@ fn describe(cluster: &Value) -> String {
     [summary.join("\n"), gateways].join("\n\n")
 }
 
-fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u8, u8> {
+fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<Exit, Exit> {
     let cluster = load_cluster(global)?;
     let folder = backup.unwrap_or(&cluster.settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{OK, terminal};
+use super::{Exit, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -41,7 +41,7 @@ pub(super) enum Command {
     },
 }
 
-pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
+pub(super) fn run(client: &AdminClient, command: &Command) -> Result<Exit, Exit> {
     match command {
         Command::List { name, json } => list_all(client, name, *json),
         Command::Show { id } => {
@@ -54,7 +54,7 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
     }
 }
 
-fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<u8, u8> {
+fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<Exit, Exit> {
     let result = match id {
         Some(id) => {
             let path = format!(
@@ -74,7 +74,7 @@ fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Re
 
 /// Returns the ID in the form `ROUTE.NUMBER`. The argument may omit the route, but must not name
 /// another one.
-fn full_id(route: &str, id: &str) -> Result<String, u8> {
+fn full_id(route: &str, id: &str) -> Result<String, Exit> {
     match id.rsplit_once('.') {
         None => Ok(format!("{route}.{id}")),
         Some((owner, _)) if owner == route => Ok(id.to_owned()),
@@ -94,7 +94,7 @@ pub(super) fn summary(response: &Value, action: &str) -> String {
     }
 }
 
-fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
+fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exit> {
     let filter = format!("&route={}", percent_encode(name));
     let dead_letters = client.all_pages("/api/v1/deadletters", &filter)?;
     if as_json {
@@ -113,7 +113,7 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
             count("payload_bytes"),
         ))
     });
-    Ok(lines.max().unwrap_or(OK))
+    Ok(lines.max().unwrap_or(Exit::Success))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use serde_json::json;
 use weida::Fingerprint;
 use weida_bridge::config::{Bind, IdentitySettings};
 
-use super::{GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, terminal};
 use crate::config::Config;
 use crate::process::identity::{self, IdentityError};
 
@@ -67,7 +67,7 @@ struct Show {
     json: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let (Command::Init(key)
     | Command::Rotate(Rotate { key, .. })
     | Command::Show(Show { key, .. })
@@ -95,13 +95,13 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     result.map_err(|error| terminal::fail(&error))
 }
 
-fn init(files: &IdentitySettings) -> Result<u8, IdentityError> {
+fn init(files: &IdentitySettings) -> Result<Exit, IdentityError> {
     let fingerprint = identity::create(&files.key_file)?;
     terminal::note(format!("wrote {}", files.key_file.display()));
     Ok(terminal::out(fingerprint))
 }
 
-fn rotate(files: &IdentitySettings, overlap: Duration) -> Result<u8, IdentityError> {
+fn rotate(files: &IdentitySettings, overlap: Duration) -> Result<Exit, IdentityError> {
     if files.cert_file.is_some() {
         return Ok(terminal::fail_with(
             "cannot rotate an externally issued certificate (`identity.cert_file`): replace the \
@@ -135,7 +135,7 @@ fn show(
     files: &IdentitySettings,
     config: Option<&Config>,
     json: bool,
-) -> Result<u8, IdentityError> {
+) -> Result<Exit, IdentityError> {
     let (fingerprint, certificate) = public_parts(files)?;
     let next = identity::next_key(&files.key_file)?;
     let due = |next: &identity::NextKey| humantime::format_rfc3339_seconds(next.due).to_string();

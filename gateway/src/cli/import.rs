@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use weida_bridge::adapter::import::Conversion;
 
-use super::{config_input, terminal};
+use super::{Exit, config_input, terminal};
 use crate::config::{DEFAULT_FILE, load_text};
 use crate::registry::IMPORTERS;
 
@@ -38,7 +38,7 @@ fn formats() -> PossibleValuesParser {
 }
 
 /// Prints the configuration to stdout, and the notes and the result of `check` to stderr.
-pub(super) fn run(Arguments { format, file }: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(Arguments { format, file }: &Arguments) -> Result<Exit, Exit> {
     let importer = IMPORTERS.iter().find(|importer| importer.name == format);
     let importer = importer.ok_or_else(|| terminal::usage(format!("unknown format {format}")))?;
     // The output names files by absolute paths, so that it can be saved anywhere.

@@ -23,7 +23,7 @@ use self::join::{Listeners, listener_flag, listener_help};
 use super::draft::{
     BrokerUrl, ConfigDraft, Password, UrlError, toml_entry, url_forms, without_login,
 };
-use super::{GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
+use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
 use crate::config::DEFAULT_FILE;
 
 /// The name of the admin token's file, beside the configuration.
@@ -95,7 +95,7 @@ struct GeneratedConfig {
     container: Option<Container>,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let path = global.config.clone().unwrap_or_else(|| DEFAULT_FILE.into());
     if path.symlink_metadata().is_ok() {
         return Err(terminal::fail_with(format!(
@@ -117,7 +117,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 }
 
 impl GeneratedConfig {
-    fn new(arguments: &Arguments, path: PathBuf) -> Result<Self, u8> {
+    fn new(arguments: &Arguments, path: PathBuf) -> Result<Self, Exit> {
         let container = arguments.image.clone();
         let default_admin = (Ipv4Addr::LOCALHOST, DEFAULT_ADMIN_PORT).into();
         let mut generated = Self {
@@ -179,7 +179,7 @@ impl GeneratedConfig {
         Ok(generated)
     }
 
-    fn add_broker_from_flag(&mut self, text: &str, arguments: &Arguments) -> Result<(), u8> {
+    fn add_broker_from_flag(&mut self, text: &str, arguments: &Arguments) -> Result<(), Exit> {
         const PASSWORD: &str = "do not put a password in the URL, because other local users can \
             see command-line arguments; use --password-file";
         let fail = |error: &dyn std::fmt::Display| {
@@ -208,7 +208,7 @@ impl GeneratedConfig {
         Ok(())
     }
 
-    fn check_logins(&self, arguments: &Arguments) -> Result<(), u8> {
+    fn check_logins(&self, arguments: &Arguments) -> Result<(), Exit> {
         let mut logins = self
             .draft
             .brokers
@@ -267,7 +267,7 @@ impl GeneratedConfig {
     }
 
     /// Writes the password files, the admin token (unless it exists) and the configuration.
-    fn write(mut self) -> Result<Self, u8> {
+    fn write(mut self) -> Result<Self, Exit> {
         for (name, password) in std::mem::take(&mut self.passwords) {
             let Some(index) = self
                 .draft
@@ -295,7 +295,7 @@ impl GeneratedConfig {
         Ok(self)
     }
 
-    fn write_file(&self, path: &Path, text: &str, mode: u32) -> Result<(), u8> {
+    fn write_file(&self, path: &Path, text: &str, mode: u32) -> Result<(), Exit> {
         let create = || {
             std::fs::create_dir_all(path.parent().unwrap_or_else(|| Path::new("")))?;
             let mut options = std::fs::File::options();

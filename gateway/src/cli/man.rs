@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, CommandFactory as _};
 use clap_mangen::roff::{Roff, bold, roman};
 
-use super::{OK, terminal};
+use super::{Exit, terminal};
 use crate::config;
 
 #[derive(Debug, Args)]
@@ -16,9 +16,9 @@ pub(super) struct Arguments {
     folder: PathBuf,
 }
 
-pub(super) fn run(arguments: &Arguments) -> u8 {
+pub(super) fn run(arguments: &Arguments) -> Exit {
     match write(&arguments.folder) {
-        Ok(()) => OK,
+        Ok(()) => Exit::Success,
         Err(error) => terminal::fail_with(format!("{}: {error}", arguments.folder.display())),
     }
 }

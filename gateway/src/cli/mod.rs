@@ -12,6 +12,7 @@ mod dead_letter;
 #[cfg(feature = "demo")]
 mod demo;
 mod draft;
+mod exit;
 mod http;
 mod identity;
 mod import;
@@ -41,27 +42,13 @@ use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
+pub use self::exit::Exit;
 use crate::config::{
     Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, admin_location, load_offline,
     parse_log_filter,
 };
 use crate::registry;
 use crate::telemetry::logging;
-
-/// The command succeeded, or the gateway is ready.
-pub const OK: u8 = 0;
-/// The command or the gateway failed.
-pub const FAILED: u8 = 1;
-/// The arguments are invalid.
-pub const USAGE: u8 = 2;
-/// The configuration is invalid.
-pub const INVALID: u8 = 3;
-/// A broker is unreachable, rejects the login, or lacks something that a route needs.
-pub const BROKER_FAILED: u8 = 6;
-/// The gateway is unreachable.
-pub const UNREACHABLE: u8 = 7;
-/// The gateway is running but not ready.
-pub const NOT_READY: u8 = 8;
 
 /// The configuration file of the packages and the container image.
 const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
@@ -207,7 +194,7 @@ pub fn main() -> ExitCode {
     ExitCode::from(result.unwrap_or_else(|code| code))
 }
 
-fn completions(shell: clap_complete::Shell) -> u8 {
+fn completions(shell: clap_complete::Shell) -> Exit {
     let mut command = Arguments::command();
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "weida-gateway", &mut script);
@@ -269,7 +256,7 @@ impl GlobalArgs {
     }
 
     /// Starts logging. The arguments override the configuration.
-    fn start_logging(&self, telemetry: &Telemetry) -> Result<(), u8> {
+    fn start_logging(&self, telemetry: &Telemetry) -> Result<(), Exit> {
         let level = self.log.as_deref().unwrap_or(&telemetry.level);
         let filter =
             parse_log_filter(level).map_err(|error| terminal::usage(format!("--log: {error}")))?;
@@ -285,7 +272,7 @@ impl GlobalArgs {
 
     /// Loads the configuration without the secrets and files that a command does not use. See
     /// [`load_offline`].
-    fn load(&self, needed: &[&str]) -> Result<Config, u8> {
+    fn load(&self, needed: &[&str]) -> Result<Config, Exit> {
         let input = config_input(self.file_or_demo());
         load_offline(&input, needed).map_err(|errors| terminal::invalid(&errors))
     }

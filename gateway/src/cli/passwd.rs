@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use weida_login::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 use zeroize::Zeroizing;
 
-use super::{GlobalArgs, OK, config_input, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::credential_files;
 
 #[derive(Debug, Args)]
@@ -44,7 +44,7 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let path = arguments
         .file
         .clone()
@@ -67,7 +67,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         Command::Set { user, .. } => set(&path, user, HashScheme::Argon2id),
         Command::Verify { user } => {
             if existing(&path)?.verify(user, &read_password(false)?) {
-                Ok(OK)
+                Ok(Exit::Success)
             } else {
                 Err(terminal::fail_with("wrong user name or password"))
             }
@@ -76,7 +76,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 }
 
 /// Reads the password first, so that the file is not locked while the user types.
-fn set(path: &Path, user: &str, scheme: HashScheme) -> Result<u8, u8> {
+fn set(path: &Path, user: &str, scheme: HashScheme) -> Result<Exit, Exit> {
     let password = read_password(true)?;
     edit(path, |file| {
         let result = file.set(user, &password, scheme);
@@ -85,7 +85,7 @@ fn set(path: &Path, user: &str, scheme: HashScheme) -> Result<u8, u8> {
 }
 
 /// Reads a password file that must exist.
-fn existing(path: &Path) -> Result<PasswordFile, u8> {
+fn existing(path: &Path) -> Result<PasswordFile, Exit> {
     if !path.exists() {
         return Err(terminal::fail_with(format!(
             "{}: no such file",
@@ -96,7 +96,7 @@ fn existing(path: &Path) -> Result<PasswordFile, u8> {
 }
 
 /// Reads a password file. A missing one has no users.
-fn read(path: &Path) -> Result<PasswordFile, u8> {
+fn read(path: &Path) -> Result<PasswordFile, Exit> {
     let fail = |error: &dyn std::fmt::Display| {
         Err(terminal::fail_with(format!("{}: {error}", path.display())))
     };
@@ -108,17 +108,20 @@ fn read(path: &Path) -> Result<PasswordFile, u8> {
 }
 
 /// Reads, changes and saves the file under a lock.
-fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -> Result<u8, u8> {
+fn edit(
+    path: &Path,
+    change: impl FnOnce(&mut PasswordFile) -> Result<(), Exit>,
+) -> Result<Exit, Exit> {
     let _lock = PasswordFile::lock(path)
         .map_err(|error| terminal::fail_with(format!("{}: {error}", path.display())))?;
     let mut file = read(path)?;
     change(&mut file)?;
     file.save(path).map_err(|error| terminal::fail(&error))?;
-    Ok(OK)
+    Ok(Exit::Success)
 }
 
 /// Returns the configuration's only password file, which need not exist yet.
-fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
+fn only_file(global: &GlobalArgs) -> Result<PathBuf, Exit> {
     let files = credential_files(&config_input(global.file_or_demo()))
         .map_err(|errors| terminal::invalid(&errors))?;
     match &files[..] {
@@ -133,7 +136,7 @@ fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
 }
 
 /// Reads a password from the terminal, twice if it is new, or else from the first line of stdin.
-fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
+fn read_password(new: bool) -> Result<Zeroizing<String>, Exit> {
     let io = |error: std::io::Error| {
         terminal::fail_with(format!("failed to read the password: {error}"))
     };

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::admin_client::{AdminArgs, AdminClient, percent_encode};
 use super::http::Method;
 use super::tap_record::{describe, to_json};
-use super::{FAILED, GlobalArgs, OK, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 /// The largest payload. In hexadecimal, it still fits into a request to the admin API.
 pub(super) const MAX_PAYLOAD_BYTES: u64 = 500 << 10;
@@ -62,7 +62,7 @@ fn parse_header(pair: &str) -> Result<[String; 2], &'static str> {
     Ok([name.to_owned(), value.to_owned()])
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     let content = &arguments.content;
     let file = content.payload.as_deref().map(read_payload).transpose()?;
@@ -88,10 +88,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         terminal::note("the message stays in the route, which keeps trying to deliver it");
     }
     let is_accepted = matches!(outcome, Some("delivered" | "spooled"));
-    Ok(printed.max(if is_accepted { OK } else { FAILED }))
+    Ok(printed.max(if is_accepted {
+        Exit::Success
+    } else {
+        Exit::Failed
+    }))
 }
 
-pub(super) fn read_payload(file: &Path) -> Result<Vec<u8>, u8> {
+pub(super) fn read_payload(file: &Path) -> Result<Vec<u8>, Exit> {
     let read = || {
         let reader: Box<dyn Read> = if file == Path::new("-") {
             Box::new(std::io::stdin())

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, dead_letter, terminal};
+use super::{Exit, GlobalArgs, dead_letter, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -37,9 +37,14 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    let client = AdminClient::new(global, &arguments.admin)
-        .map_err(|code| if code == INVALID { FAILED } else { code })?;
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
+    let client = AdminClient::new(global, &arguments.admin).map_err(|code| {
+        if code == Exit::InvalidConfig {
+            Exit::Failed
+        } else {
+            code
+        }
+    })?;
     let (action, path) = match &arguments.command {
         Command::List { json } => return list(&client, *json),
         Command::Purge { path } => ("purge", path),
@@ -50,7 +55,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     Ok(terminal::out(dead_letter::summary(&result, "discard")))
 }
 
-fn list(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
+fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     let queues = client.all_pages("/api/v1/queues", "")?;
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "queues": queues })));

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, report_problem, sanitize};
 use super::http::Method;
-use super::{GlobalArgs, INVALID, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -13,14 +13,14 @@ pub(super) struct Arguments {
     admin: AdminArgs,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     match client.try_json(Method::Post(""), "/api/v1/reload")? {
         Ok(result) => Ok(terminal::out(describe(&result))),
         Err(problem) => {
             let code = report_problem(&problem);
             Err(if problem["code"] == "rejected" {
-                INVALID
+                Exit::InvalidConfig
             } else {
                 code
             })

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
-use super::{GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 const PATH: &str = "/api/v1/retire";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ pub(super) struct Arguments {
     admin: AdminArgs,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     let start = Instant::now();
     client.json(Method::Post(""), PATH)?;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::admin_client::{AdminClient, as_array, percent_encode, report_problem};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
-use super::{FAILED, GlobalArgs, OK, terminal};
+use super::{Exit, GlobalArgs, terminal};
 use crate::admin::TestMessage;
 use crate::admin::problem::Problem;
 use crate::config::Config;
@@ -85,7 +85,7 @@ impl Arguments {
         self.offline || self.file.is_some()
     }
 
-    fn message(&self) -> Result<Value, u8> {
+    fn message(&self) -> Result<Value, Exit> {
         let content = &self.content;
         let file = content.payload.as_deref();
         let size = file
@@ -111,7 +111,7 @@ impl Arguments {
 }
 
 /// Tests one message against the active configuration of a running gateway.
-pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<Exit, Exit> {
     let name = percent_encode(arguments.name.as_deref().unwrap_or_default());
     let body = arguments.message()?.to_string();
     let result = client.json(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
@@ -119,7 +119,7 @@ pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<
 }
 
 /// Tests one message or a file against the configuration file.
-pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if !arguments.is_offline() {
         terminal::note(format!(
             "no gateway is running; testing {}",
@@ -140,12 +140,12 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
     ))
 }
 
-fn print_result(result: &Value) -> u8 {
+fn print_result(result: &Value) -> Exit {
     terminal::out(format!("{result:#}"));
     if result["result"] == "sent" {
-        OK
+        Exit::Success
     } else {
-        FAILED
+        Exit::Failed
     }
 }
 
@@ -159,7 +159,7 @@ fn evaluate(config: &Config, name: &str, message: Value) -> Result<Value, Proble
     Ok(json!(message.run(route)?))
 }
 
-fn run_file(config: &Config, file: &Path) -> Result<u8, u8> {
+fn run_file(config: &Config, file: &Path) -> Result<Exit, Exit> {
     let invalid =
         |error: &dyn std::fmt::Display| terminal::usage(format!("{}: {error}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
@@ -188,7 +188,11 @@ fn run_file(config: &Config, file: &Path) -> Result<u8, u8> {
         }
     }
     terminal::out(format!("{} passed, {failed} failed", tests.len() - failed));
-    Ok(if failed == 0 { OK } else { FAILED })
+    Ok(if failed == 0 {
+        Exit::Success
+    } else {
+        Exit::Failed
+    })
 }
 
 /// Returns the lines that show an expected and an actual value.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, route_test, terminal};
+use super::{Exit, GlobalArgs, dead_letter, route_test, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -47,15 +47,20 @@ enum Command {
     Dead(dead_letter::Command),
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if let Command::Test(test) = &arguments.command
         && (test.is_offline() || !arguments.admin.finds_gateway(global))
     {
         return route_test::run_offline(global, test);
     }
     // This command does not validate the configuration; it can only fail to find the gateway.
-    let client = AdminClient::new(global, &arguments.admin)
-        .map_err(|code| if code == INVALID { FAILED } else { code })?;
+    let client = AdminClient::new(global, &arguments.admin).map_err(|code| {
+        if code == Exit::InvalidConfig {
+            Exit::Failed
+        } else {
+            code
+        }
+    })?;
     match &arguments.command {
         Command::List { json } => list_all(&client, *json),
         Command::Show { name } => client
@@ -77,13 +82,13 @@ fn route_path(name: &str, action: &str) -> String {
     format!("/api/v1/routes/{}{action}", percent_encode(name))
 }
 
-fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
+fn list_all(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     let routes = client.all_pages("/api/v1/routes", "")?;
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }
     let lines = routes.iter().map(|route| terminal::out(line(route)));
-    let code = lines.max().unwrap_or(OK);
+    let code = lines.max().unwrap_or(Exit::Success);
     let hints = routes.iter().filter_map(super::status::unmatched_hint);
     hints.for_each(terminal::note);
     Ok(code)

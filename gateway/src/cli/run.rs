@@ -13,7 +13,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{GlobalArgs, config_input, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::{Config, ConfigSource, Diagnostics, load, load_files};
 use crate::process::sockets::Sockets;
 use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
@@ -29,7 +29,7 @@ pub(super) struct Arguments {
     allow_overcommit: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let mut input = config_input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
     let files =
@@ -83,7 +83,7 @@ fn restart(
 }
 
 /// Creates the async runtime.
-pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
+pub(super) fn runtime(config: &Config) -> Result<Runtime, Exit> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if config.gateway.worker_threads.get() > 0 {
         builder.worker_threads(config.gateway.worker_threads.get());
@@ -106,13 +106,13 @@ pub(super) fn block_on<T>(runtime: Runtime, running: impl Future<Output = T>) ->
 }
 
 /// Returns the exit code of a run, and prints a startup error that was not logged.
-pub(super) fn finish(report: &ExitReport) -> u8 {
+pub(super) fn finish(report: &ExitReport) -> Exit {
     if let Some(reason) = &report.reason
         && !tracing::enabled!(tracing::Level::ERROR)
     {
         terminal::fail_with(reason);
     }
-    report.exit.code()
+    Exit::from(report.exit)
 }
 
 #[cfg(test)]

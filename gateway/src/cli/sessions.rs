@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -49,7 +49,7 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     match arguments.command {
         None => list(&client, arguments),
@@ -63,7 +63,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     }
 }
 
-fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
+fn list(client: &AdminClient, arguments: &Arguments) -> Result<Exit, Exit> {
     let mut filter = String::new();
     if let Some(listener) = arguments.listener.as_deref().map(percent_encode) {
         // Reports a misspelled name, which would otherwise look like a listener without clients.
@@ -80,7 +80,7 @@ fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {
     })
 }
 
-fn end(client: &AdminClient, number: u64, purge: bool) -> Result<u8, u8> {
+fn end(client: &AdminClient, number: u64, purge: bool) -> Result<Exit, Exit> {
     let query = if purge { "?purge" } else { "" };
     let path = format!("/api/v1/sessions/{number}");
     let result = client.json(Method::Delete, &format!("{path}{query}"))?;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
+use super::{Exit, GlobalArgs, dead_letter, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -43,9 +43,14 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    let client = AdminClient::new(global, &arguments.admin)
-        .map_err(|code| if code == INVALID { FAILED } else { code })?;
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
+    let client = AdminClient::new(global, &arguments.admin).map_err(|code| {
+        if code == Exit::InvalidConfig {
+            Exit::Failed
+        } else {
+            code
+        }
+    })?;
     match &arguments.command {
         Command::List => list(&client),
         Command::Export { name } => export(&client, name),
@@ -67,7 +72,7 @@ fn spool_path(name: &str) -> String {
     format!("/api/v1/spools/{}", percent_encode(name))
 }
 
-fn list(client: &AdminClient) -> Result<u8, u8> {
+fn list(client: &AdminClient) -> Result<Exit, Exit> {
     let spools = client.all_pages("/api/v1/spools", "")?;
     if spools.is_empty() {
         terminal::note("all stored messages belong to running routes");
@@ -81,11 +86,11 @@ fn list(client: &AdminClient) -> Result<u8, u8> {
         }
         terminal::out(line)
     });
-    Ok(lines.max().unwrap_or(OK))
+    Ok(lines.max().unwrap_or(Exit::Success))
 }
 
 /// Prints one page at a time, because a spool can be larger than memory.
-fn export(client: &AdminClient, name: &str) -> Result<u8, u8> {
+fn export(client: &AdminClient, name: &str) -> Result<Exit, Exit> {
     let path = spool_path(name);
     let mut cursor = String::new();
     let mut stdout = io::BufWriter::new(io::stdout().lock());
@@ -101,7 +106,7 @@ fn export(client: &AdminClient, name: &str) -> Result<u8, u8> {
             (Err(error), _) if error.kind() != io::ErrorKind::BrokenPipe => {
                 return Err(terminal::fail(&error));
             }
-            _ => return Ok(OK),
+            _ => return Ok(Exit::Success),
         }
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::{HttpError, HttpResponse};
-use super::{GlobalArgs, NOT_READY, OK, terminal};
+use super::{Exit, GlobalArgs, terminal};
 use crate::monitor::{FillLevel, approximate_size};
 
 #[derive(Debug, Args)]
@@ -31,13 +31,13 @@ pub(super) struct Arguments {
     watch: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     if arguments.live || arguments.ready {
         let path = if arguments.live { "/livez" } else { "/readyz" };
         return Ok(match client.get(path) {
-            Ok(HttpResponse { status: 200, .. }) => OK,
-            Ok(HttpResponse { status: 503, .. }) => NOT_READY,
+            Ok(HttpResponse { status: 200, .. }) => Exit::Success,
+            Ok(HttpResponse { status: 503, .. }) => Exit::NotReady,
             Ok(response) => client.report_status(&response),
             Err(error) => client.report_unreachable(&error),
         });
@@ -51,7 +51,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             terminal::out_bytes(b"\x1b[H\x1b[J");
         }
         let code = print_once(&client, false);
-        if !matches!(code, OK | NOT_READY) {
+        if !matches!(code, Exit::Success | Exit::NotReady) {
             return Err(code);
         }
         #[expect(clippy::disallowed_methods, reason = "the command is single-threaded")]
@@ -59,7 +59,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     }
 }
 
-fn print_once(client: &AdminClient, as_json: bool) -> u8 {
+fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     let responses = || -> Result<_, HttpError> {
         Ok([
             client.get("/livez")?,
@@ -101,7 +101,11 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
             detail => terminal::out_bytes(render(detail).as_bytes()),
         };
     }
-    let code = if ready.status == 200 { OK } else { NOT_READY };
+    let code = if ready.status == 200 {
+        Exit::Success
+    } else {
+        Exit::NotReady
+    };
     match status.status {
         200 => code,
         // The probes need no token, so their result is valid even though `/api/v1/status`

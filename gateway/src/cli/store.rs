@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
-use super::{FAILED, GlobalArgs, OK, terminal};
+use super::{Exit, GlobalArgs, terminal};
 use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::DataDir;
@@ -70,7 +70,7 @@ pub(super) enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let config = global.load(&[])?;
     if config.store.engine == StoreEngine::Memory {
         return Err(terminal::fail_with(
@@ -84,15 +84,19 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     run_on(&config, &config.store, &arguments.command)
 }
 
-pub(super) fn run_on(config: &Config, store: &StoreSettings, command: &Command) -> Result<u8, u8> {
+pub(super) fn run_on(
+    config: &Config,
+    store: &StoreSettings,
+    command: &Command,
+) -> Result<Exit, Exit> {
     let open = || {
         let snapshot = Snapshot::open(&store.path);
         snapshot.map_err(|error| terminal::fail(&open_error(store, error)))
     };
     match command {
         Command::Status { json } => Ok(status(store, &open()?, *json)),
-        Command::Verify => verify(&open()?, FAILED),
-        Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
+        Command::Verify => verify(&open()?, Exit::Failed),
+        Command::Repair { dry_run: true, .. } => verify(&open()?, Exit::Success),
         Command::Repair { start_empty, .. } => repair(config, *start_empty),
         Command::Backup { folder } => {
             let snapshot = open()?;
@@ -106,7 +110,7 @@ pub(super) fn run_on(config: &Config, store: &StoreSettings, command: &Command) 
     }
 }
 
-fn status(store: &StoreSettings, snapshot: &Snapshot, as_json: bool) -> u8 {
+fn status(store: &StoreSettings, snapshot: &Snapshot, as_json: bool) -> Exit {
     let usage = snapshot.reader.usage();
     let rows = |table: u8| {
         let summary = snapshot.reader.summarize(&[table], Some(&[table + 1]));
@@ -133,7 +137,7 @@ fn status(store: &StoreSettings, snapshot: &Snapshot, as_json: bool) -> u8 {
 }
 
 /// Checks all records. `on_damage` is the exit code if one is damaged.
-fn verify(snapshot: &Snapshot, on_damage: u8) -> Result<u8, u8> {
+fn verify(snapshot: &Snapshot, on_damage: Exit) -> Result<Exit, Exit> {
     let verified = snapshot.verify(&mut progress("checked"));
     verified.map_err(|error| terminal::fail(&error))?;
     let Some(lost) = print_findings(&snapshot.findings) else {
@@ -149,7 +153,7 @@ fn verify(snapshot: &Snapshot, on_damage: u8) -> Result<u8, u8> {
     Ok(on_damage)
 }
 
-fn repair(config: &Config, start_empty: bool) -> Result<u8, u8> {
+fn repair(config: &Config, start_empty: bool) -> Result<Exit, Exit> {
     let _lock = lock(config)?;
     let folder = &config.store.path;
     let failed = |error| fail("cannot repair the store", folder, &error);
@@ -166,7 +170,7 @@ fn repair(config: &Config, start_empty: bool) -> Result<u8, u8> {
     }
 }
 
-fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
+fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
     let _lock = lock(config)?;
     let folder = &config.store.path;
     let backup = open_intact(source, folder)?;
@@ -198,7 +202,7 @@ fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
 }
 
 /// Opens the backup at `source` for replacing the store at `folder`, and checks every record.
-pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, u8> {
+pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, Exit> {
     let backup = tools::open_backup(source, folder).map_err(|error| match error {
         // The usual advice is about the gateway's own store.
         FolderError::Unreadable(cause) => fail("cannot read the backup", source, &cause),
@@ -219,13 +223,13 @@ pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, u8> 
     Ok(backup)
 }
 
-fn lock(config: &Config) -> Result<DataDir, u8> {
+fn lock(config: &Config) -> Result<DataDir, Exit> {
     check_user(config)?;
     DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))
 }
 
 /// Fails if the gateway could not open the files that this user creates in the data folder.
-pub(super) fn check_user(config: &Config) -> Result<(), u8> {
+pub(super) fn check_user(config: &Config) -> Result<(), Exit> {
     let folder = &config.gateway.data_dir;
     let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
     if owner != 0 && rustix::process::geteuid().is_root() {
@@ -237,7 +241,7 @@ pub(super) fn check_user(config: &Config) -> Result<(), u8> {
     Ok(())
 }
 
-pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
+pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> Exit {
     terminal::fail_with(format!("{action} at {}: {error}", path.display()))
 }
 

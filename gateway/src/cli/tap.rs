@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode};
 use super::tap_record::{describe, escape, to_json};
-use super::{GlobalArgs, OK, UNREACHABLE, terminal};
+use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -34,7 +34,7 @@ pub(super) struct Arguments {
 /// The reason to stop reading a stream.
 enum Stop {
     Reopen,
-    Exit(u8),
+    Exit(Exit),
 }
 
 struct Printer<'a> {
@@ -44,7 +44,7 @@ struct Printer<'a> {
     status: String,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let route = percent_encode(&arguments.route);
     let topic = arguments.topic.as_deref().map(percent_encode);
     let topic = topic.map_or_else(String::new, |topic| format!("&topic={topic}"));
@@ -75,14 +75,14 @@ impl Printer<'_> {
             // A write fails when the reader of a pipe has exited.
             let is_closed = writeln!(std::io::stdout(), "{text}").is_err();
             if is_closed || Some(self.printed) == self.arguments.count {
-                return ControlFlow::Break(Stop::Exit(OK));
+                return ControlFlow::Break(Stop::Exit(Exit::Success));
             }
         } else if let Some(status) = line.get("status") {
             self.print_status(status);
         } else if let Some(end) = line.get("end") {
             if end["reason"] == "shutdown" {
                 terminal::fail_with("the gateway is shutting down");
-                return ControlFlow::Break(Stop::Exit(UNREACHABLE));
+                return ControlFlow::Break(Stop::Exit(Exit::Unreachable));
             }
             if end["reason"] == "reload" {
                 terminal::note("the configuration was reloaded");

@@ -5,21 +5,21 @@ use std::io::Write as _;
 
 use weida_bridge::config::Diagnostics;
 
-use super::{FAILED, INVALID, OK, USAGE};
+use super::Exit;
 use crate::telemetry::logging::use_color;
 
 /// Prints one line of a result.
-pub(super) fn out(line: impl Display) -> u8 {
+pub(super) fn out(line: impl Display) -> Exit {
     out_bytes(format!("{line}\n").as_bytes())
 }
 
 /// Prints a result and returns the exit code. A closed pipe is not an error.
-pub(super) fn out_bytes(bytes: &[u8]) -> u8 {
+pub(super) fn out_bytes(bytes: &[u8]) -> Exit {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
-        Ok(()) => OK,
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => OK,
-        Err(_) => FAILED,
+        Ok(()) => Exit::Success,
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Exit::Success,
+        Err(_) => Exit::Failed,
     }
 }
 
@@ -30,7 +30,7 @@ pub(super) fn note(line: impl Display) {
 }
 
 /// Prints `error: ...` with every cause, and returns the exit code of a failed command.
-pub(super) fn fail(error: &dyn std::error::Error) -> u8 {
+pub(super) fn fail(error: &dyn std::error::Error) -> Exit {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -45,26 +45,26 @@ pub(super) fn fail(error: &dyn std::error::Error) -> u8 {
 }
 
 /// Prints `error: ...`, and returns the exit code of a failed command.
-pub(super) fn fail_with(text: impl Display) -> u8 {
+pub(super) fn fail_with(text: impl Display) -> Exit {
     let word = if use_color() {
         "\x1b[1;31merror:\x1b[0m"
     } else {
         "error:"
     };
     note(format!("{word} {text}"));
-    FAILED
+    Exit::Failed
 }
 
 /// Prints `error: ...`, and returns the exit code for invalid arguments.
-pub(super) fn usage(text: impl Display) -> u8 {
+pub(super) fn usage(text: impl Display) -> Exit {
     fail_with(text);
-    USAGE
+    Exit::Usage
 }
 
 /// Prints the diagnostics of an invalid configuration, and returns its exit code.
-pub(super) fn invalid(diagnostics: &Diagnostics) -> u8 {
+pub(super) fn invalid(diagnostics: &Diagnostics) -> Exit {
     report(diagnostics);
-    INVALID
+    Exit::InvalidConfig
 }
 
 /// Prints diagnostics, followed by the number of errors and warnings.

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 
 use serde_json::json;
 
-use super::terminal;
+use super::{Exit, terminal};
 
 /// Prints the build information and returns the exit code, if the arguments are exactly `--version`
 /// and `--json`. Otherwise returns `None`.
-pub(super) fn handle(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
+pub(super) fn handle(mut arguments: impl Iterator<Item = OsString>) -> Option<Exit> {
     let mut version = false;
     let mut as_json = false;
     let only_known = arguments.all(|argument| {

@@ -89,7 +89,7 @@ pub struct ExitReport {
     pub active: Option<Arc<ConfigSource>>,
 }
 
-/// The exit codes of `run`.
+/// The way in which a run ended, which determines the exit code.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ExitStatus {
     /// The gateway shut down without losing a message.
@@ -104,20 +104,6 @@ pub enum ExitStatus {
     Storage,
     /// The gateway has lost its lease in the cluster, and must start again.
     Rejoin,
-}
-
-impl ExitStatus {
-    /// Returns the numeric exit code.
-    #[must_use]
-    pub const fn code(self) -> u8 {
-        match self {
-            Self::Drained => 0,
-            Self::Fatal | Self::Rejoin => 1,
-            Self::Invalid => 3,
-            Self::DrainExpired => 4,
-            Self::Storage => 5,
-        }
-    }
 }
 
 /// The resources that the process inherits from its service manager.

@@ -4,11 +4,11 @@
 use futures_util::future::join_all;
 use weida_bridge::adapter::{AnySpec, ProbeResult, RoleKind};
 
-use crate::cli::{BROKER_FAILED, OK, run, terminal};
+use crate::cli::{Exit, run, terminal};
 use crate::config::Config;
 
 /// Probes all brokers at once, and prints the results in the order of the file.
-pub(in crate::cli) fn run(config: &Config) -> u8 {
+pub(in crate::cli) fn run(config: &Config) -> Exit {
     let is_broker = |spec: &&AnySpec| spec.adapter.role == RoleKind::Broker;
     let brokers: Vec<_> = config.components.iter().filter(is_broker).collect();
     if brokers.is_empty() {
@@ -28,20 +28,22 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
         Err(code) => return code,
     };
     let reports = brokers.iter().zip(results);
-    let code = reports.fold(OK, |code, (spec, results)| code.max(report(spec, &results)));
+    let code = reports.fold(Exit::Success, |code, (spec, results)| {
+        code.max(report(spec, &results))
+    });
     code.max(match cluster {
-        None => OK,
+        None => Exit::Success,
         Some((name, Ok(()))) => terminal::out(format!("cluster {name}: the log is available")),
         Some((name, Err(error))) => {
             terminal::fail_with(format!("cluster {name}: {error}"));
-            BROKER_FAILED
+            Exit::BrokerFailed
         }
     })
 }
 
-fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
+fn report(spec: &AnySpec, results: &[ProbeResult]) -> Exit {
     let name = spec.name();
-    let mut code = OK;
+    let mut code = Exit::Success;
     if results.is_empty() {
         let protocol = spec.adapter.title;
         return terminal::out(format!(
@@ -60,7 +62,7 @@ fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
                 if let Some(help) = &error.help {
                     terminal::note(format!("  help: {help}"));
                 }
-                BROKER_FAILED
+                Exit::BrokerFailed
             }
         });
     }

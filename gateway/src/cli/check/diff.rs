@@ -4,11 +4,11 @@ use serde_json::Value;
 
 use crate::cli::admin_client::{AdminArgs, AdminClient, as_array, client_token};
 use crate::cli::http::Method;
-use crate::cli::{GlobalArgs, OK, terminal};
+use crate::cli::{Exit, GlobalArgs, terminal};
 use crate::config::settings::Settings;
 use crate::config::{Config, needs_restart};
 
-pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8 {
+pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> Exit {
     let mut client = match AdminClient::new(global, admin) {
         Ok(client) => client,
         Err(code) => return code,
@@ -57,5 +57,5 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8
             "a few keys of listeners and brokers also need a restart; `reload` names them",
         );
     }
-    OK
+    Exit::Success
 }

@@ -18,7 +18,7 @@ use weida_bridge::config::Bind;
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
-use crate::cli::{GlobalArgs, OK, QUICKSTART_DATA_DIR, config_input, is_running, terminal};
+use crate::cli::{Exit, GlobalArgs, QUICKSTART_DATA_DIR, config_input, is_running, terminal};
 use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::{ExitStatus, Started};
 
@@ -104,7 +104,7 @@ fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> 
     found
 }
 
-pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if let Some(file) = global.explicit_config_file() {
         let file = file.display();
         return Err(terminal::usage(format!(
@@ -141,7 +141,7 @@ fn catch_signals() -> io::Result<[Signal; 2]> {
 }
 
 /// Generates the configuration, unless the user has edited it, and loads it.
-fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
+fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), Exit> {
     let folder = &arguments.data_dir;
     let path = folder.join(DEFAULT_FILE);
     let io = |error: io::Error| {
@@ -171,7 +171,7 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
 }
 
 /// Rejects an edited configuration that contradicts the arguments or needs a port that is in use.
-fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(), u8> {
+fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(), Exit> {
     let bound = |protocol: &str| {
         let mut listeners = config
             .instances
@@ -222,7 +222,12 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
     Ok(())
 }
 
-async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: [Signal; 2]) -> u8 {
+async fn serve(
+    config: Config,
+    path: &Path,
+    arguments: &Arguments,
+    mut signals: [Signal; 2],
+) -> Exit {
     let stop = CancellationToken::new();
     let ended = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
@@ -238,21 +243,24 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
     let console = async {
         // If the gateway fails to start, it reports the error itself.
         let Ok(started) = started.await else {
-            return OK;
+            return Exit::Success;
         };
         let mut signals = signals.iter_mut();
         if signals.any(|signal| signal.recv().now_or_never().is_some()) {
             stop.cancel();
-            return OK;
+            return Exit::Success;
         }
         let addresses = Addresses::new(&started, path, arguments.nats);
         let code = if arguments.demo {
             let demo = Box::pin(run_demo(&started, &addresses, arguments));
-            ended.run_until_cancelled(demo).await.unwrap_or(OK)
+            ended
+                .run_until_cancelled(demo)
+                .await
+                .unwrap_or(Exit::Success)
         } else {
             print_instructions(&addresses, None, arguments)
         };
-        if code != OK {
+        if code != Exit::Success {
             stop.cancel();
         }
         code
@@ -266,7 +274,7 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
 }
 
 /// Runs the demo. Returns only if it fails, with the exit code.
-async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Arguments) -> u8 {
+async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Arguments) -> Exit {
     let Some(demo) = Demo::new(&addresses.endpoints, Arc::clone(&started.state)) else {
         return terminal::fail_with(format!(
             "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or \
@@ -280,7 +288,7 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
     }
     let output = async {
         let code = print_instructions(addresses, Some(&demo.samples().await), arguments);
-        if code != OK {
+        if code != Exit::Success {
             return code;
         }
         if arguments.json {
@@ -299,7 +307,7 @@ fn print_instructions(
     addresses: &Addresses,
     samples: Option<&[Sample<'_>]>,
     arguments: &Arguments,
-) -> u8 {
+) -> Exit {
     if !arguments.json {
         return terminal::out(addresses.to_text(samples));
     }

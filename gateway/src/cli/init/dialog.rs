@@ -13,7 +13,7 @@ use crate::cli::check::{connect, guarantee};
 use crate::cli::draft::{
     ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Login, Password, is_incomplete, url_forms,
 };
-use crate::cli::{OK, config_input, terminal};
+use crate::cli::{Exit, config_input, terminal};
 use crate::config::{Config, load_text};
 
 pub(super) struct Dialog<'a> {
@@ -32,7 +32,7 @@ impl<'a> Dialog<'a> {
 
     /// Adds the brokers given with `--broker` or detected on this machine, and asks for more. The
     /// user may choose none, if the gateway can serve clients itself.
-    pub(super) fn ask_for_brokers(&self, generated: &mut GeneratedConfig) -> Result<(), u8> {
+    pub(super) fn ask_for_brokers(&self, generated: &mut GeneratedConfig) -> Result<(), Exit> {
         terminal::note("Press Enter to accept a default, or Ctrl-C to cancel.\n");
         let given = std::mem::take(&mut generated.draft.brokers);
         let should_detect =
@@ -92,7 +92,7 @@ impl<'a> Dialog<'a> {
         url: BrokerUrl,
         mut login: Login,
         selector: Option<String>,
-    ) -> Result<(), u8> {
+    ) -> Result<(), Exit> {
         if let Some(problem) = generated.unreachable_from_container(&url) {
             terminal::note(problem);
             return Ok(());
@@ -136,7 +136,7 @@ impl<'a> Dialog<'a> {
         generated: &mut GeneratedConfig,
         broker: &mut Broker,
         login: Login,
-    ) -> Result<(), u8> {
+    ) -> Result<(), Exit> {
         generated.passwords.retain(|(name, _)| *name != broker.name);
         let user = match login.user {
             Some(user) => user,
@@ -157,7 +157,7 @@ impl<'a> Dialog<'a> {
     }
 
     /// Asks for routes until there is at least one and the user wants no more.
-    pub(super) fn ask_for_routes(&mut self, generated: &mut GeneratedConfig) -> Result<(), u8> {
+    pub(super) fn ask_for_routes(&mut self, generated: &mut GeneratedConfig) -> Result<(), Exit> {
         terminal::note("\nBrokers:");
         for (broker, number) in generated.draft.brokers.iter().zip(1..) {
             terminal::note(format!("  {number}. {} ({})", broker.name, broker.url));
@@ -199,7 +199,7 @@ impl<'a> Dialog<'a> {
         generated: &GeneratedConfig,
         draft: &ConfigDraft,
         is_default: bool,
-    ) -> Result<bool, u8> {
+    ) -> Result<bool, Exit> {
         let (config, warnings) = match load(generated, &draft.without_unused_brokers()) {
             Ok(loaded) => loaded,
             Err(errors) => {
@@ -255,7 +255,7 @@ fn probe(generated: &GeneratedConfig, broker: &Broker) -> bool {
         ..ConfigDraft::default()
     };
     match load(generated, &draft) {
-        Ok((config, _)) => connect::run(&config) == OK,
+        Ok((config, _)) => connect::run(&config) == Exit::Success,
         Err(errors) => {
             errors.iter().for_each(print_diagnostic);
             false
@@ -277,7 +277,7 @@ fn default_selection(setup: &EndSetup, is_one_broker: bool) -> Selection {
 }
 
 /// Asks the adapter's questions about a route's source or destination.
-fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection, u8> {
+fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection, Exit> {
     let default = default_selection(setup, is_one_broker);
     for &(field, key) in setup.keys {
         if let Some(value) = default.get(field) {
@@ -306,7 +306,7 @@ fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection,
 }
 
 /// Asks for a broker by number or name, and returns its index.
-fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, u8> {
+fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, Exit> {
     loop {
         let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
         let matches =
@@ -322,7 +322,7 @@ fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, u
     }
 }
 
-fn confirm(question: &str, default: bool) -> Result<bool, u8> {
+fn confirm(question: &str, default: bool) -> Result<bool, Exit> {
     let choices = if default { "Y/n" } else { "y/N" };
     loop {
         match &*ask(&format!("{question} [{choices}]"))?.to_lowercase() {
@@ -335,7 +335,7 @@ fn confirm(question: &str, default: bool) -> Result<bool, u8> {
 }
 
 /// Reads a non-empty password. A terminal does not show it.
-fn ask_for_password(user: &str) -> Result<Zeroizing<String>, u8> {
+fn ask_for_password(user: &str) -> Result<Zeroizing<String>, Exit> {
     let question = format!("Password for {user}");
     loop {
         let password = Zeroizing::new(if std::io::stdin().is_terminal() {
@@ -349,11 +349,11 @@ fn ask_for_password(user: &str) -> Result<Zeroizing<String>, u8> {
     }
 }
 
-fn ask(question: &str) -> Result<String, u8> {
+fn ask(question: &str) -> Result<String, Exit> {
     Ok(read_line(question)?.trim().to_owned())
 }
 
-fn read_line(question: &str) -> Result<String, u8> {
+fn read_line(question: &str) -> Result<String, Exit> {
     let mut line = String::new();
     let prompted = write!(std::io::stderr(), "{question}: ");
     match prompted.and_then(|()| std::io::stdin().lock().read_line(&mut line)) {
@@ -365,7 +365,7 @@ fn read_line(question: &str) -> Result<String, u8> {
     }
 }
 
-fn no_input() -> u8 {
+fn no_input() -> Exit {
     terminal::note("");
     terminal::usage(
         "no input, so nothing was written: answer the questions, or pass `--broker URL`",

@@ -8,7 +8,7 @@ use weida_bridge::adapter::setup::{ListenerSetup, Selection, toml_string};
 use super::{Arguments, GeneratedConfig, container};
 use crate::cli::draft::{Broker, BrokerUrl, Route, RouteEndpoint, toml_entry};
 use crate::cli::ports::reachable;
-use crate::cli::terminal;
+use crate::cli::{Exit, terminal};
 
 /// The name of the listener for clients.
 const CLIENT_LISTENER: &str = "clients";
@@ -107,7 +107,10 @@ impl JoinedBroker {
     }
 }
 
-pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments) -> Result<(), u8> {
+pub(super) fn add_routes(
+    generated: &mut GeneratedConfig,
+    arguments: &Arguments,
+) -> Result<(), Exit> {
     let mut members = joined_brokers(generated)?;
     let has_brokers = !members.is_empty();
     if !arguments.weida_only {
@@ -137,7 +140,7 @@ pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments)
 }
 
 /// Fails if two members write to the same destination.
-fn reject_duplicates(members: &[JoinedBroker]) -> Result<(), u8> {
+fn reject_duplicates(members: &[JoinedBroker]) -> Result<(), Exit> {
     for (index, member) in members.iter().enumerate() {
         if members[..index]
             .iter()
@@ -173,7 +176,7 @@ fn add_routes_between(generated: &mut GeneratedConfig, members: &[JoinedBroker])
     }
 }
 
-fn joined_brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {
+fn joined_brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, Exit> {
     let member = |(broker, selector): (&Broker, &Option<String>)| {
         let setup = broker.setup();
         match selector.as_deref().or(setup.join.default) {
@@ -202,7 +205,7 @@ pub(super) fn add_clients(
     generated: &mut GeneratedConfig,
     arguments: &Arguments,
     has_broker_access: bool,
-) -> Result<Option<JoinedBroker>, u8> {
+) -> Result<Option<JoinedBroker>, Exit> {
     let Some((adapter, listener)) = client_listener() else {
         return match arguments.serve {
             Some(_) => Err(terminal::usage("this build has no listener for --serve")),

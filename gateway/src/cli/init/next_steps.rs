@@ -8,12 +8,12 @@ use super::container::NAME;
 use super::{GeneratedConfig, TOKEN_FILE};
 use crate::cli::draft::{Broker, Route, TestCommands};
 use crate::cli::ports::{self, reachable};
-use crate::cli::{BROKER_FAILED, OK, config_input, terminal};
+use crate::cli::{Exit, config_input, terminal};
 use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::identity;
 
 /// Prints the next steps, given the exit code of `check`.
-pub(super) fn print(generated: &GeneratedConfig, code: u8) {
+pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
     let file = generated.path.display();
     if !generated.listeners.warnings.is_empty() {
         let warnings = generated.listeners.warnings.join("\n");
@@ -26,7 +26,7 @@ pub(super) fn print(generated: &GeneratedConfig, code: u8) {
     } else {
         format!("weida-gateway --config {}", shell_word(&file.to_string()))
     };
-    if code != OK {
+    if code != Exit::Success {
         terminal::note(format!(
             "\nFix the errors above in {file}, then retry with `{gateway} check --connect`."
         ));
@@ -41,8 +41,8 @@ pub(super) fn print(generated: &GeneratedConfig, code: u8) {
         None => format!("\nStart the gateway:\n\n  {gateway} run"),
     });
     // Continue if a broker is down, because the gateway retries the connection.
-    let loaded =
-        matches!(code, OK | BROKER_FAILED).then(|| load(&config_input(generated.path.clone())));
+    let loaded = matches!(code, Exit::Success | Exit::BrokerFailed)
+        .then(|| load(&config_input(generated.path.clone())));
     let Some(Ok((config, _))) = loaded else {
         return;
     };
