@@ -1,0 +1,197 @@
+//! Selects the adapter of a table, or reports why none fits.
+
+use std::collections::HashSet;
+
+use weida_bridge::adapter::setup::UrlScheme;
+use weida_bridge::adapter::{AnyAdapter, RoleKind};
+use weida_bridge::config::{Diagnostics, Location, Section, nearest};
+use weida_bridge::report;
+
+const BUILD_HINT: &str = "a protocol that is not compiled in needs a build with its Cargo feature";
+
+/// Returns the URL schemes that `init` offers for an adapter, with their usual ports.
+pub(super) fn usual_schemes(adapter: &AnyAdapter) -> &'static [UrlScheme] {
+    adapter.setup.map(|setup| setup.schemes).unwrap_or_default()
+}
+
+/// Selects the adapter by `protocol`, or else by the scheme of a broker's first URL.
+pub(super) fn select_adapter<'a>(
+    section: &Section,
+    role: RoleKind,
+    adapters: &'a [AnyAdapter],
+    out: &mut Diagnostics,
+) -> Option<&'a AnyAdapter> {
+    let available: Vec<_> = adapters.iter().filter(|other| other.role == role).collect();
+    let Some(protocol) = section.text("protocol") else {
+        if role == RoleKind::Broker {
+            return adapter_for_url(section, &available, out);
+        }
+        // A `protocol` that is not a string is reported when the common keys are read.
+        if !section.has("protocol") {
+            report!(out, error "E009" at section.key("protocol"),
+                "`protocol` is missing"; help: "add {}", protocol_choices(&available));
+        }
+        return None;
+    };
+    if let Some(adapter) = available.iter().find(|other| other.protocol == protocol) {
+        return Some(adapter);
+    }
+    let location = section.value("protocol");
+    if let Some(other) = adapters.iter().find(|adapter| adapter.protocol == protocol) {
+        report!(out, error "E004" at location,
+            "{} is not available as a `[[{}]]`", other.title, role.as_str();
+            help: "use a `[[{}]]` table for it", other.role.as_str());
+        return None;
+    }
+    let similar = similar_adapters(protocol, &available);
+    let help = if similar.is_empty() {
+        format!("write {}; {BUILD_HINT}", protocol_choices(&available))
+    } else {
+        format!("write {}", protocol_choices(&similar))
+    };
+    let message = format!("this build has no protocol {protocol:?}");
+    out.error("E008", location, message, help);
+    None
+}
+
+/// Returns the adapters to suggest for an unknown `protocol`.
+fn similar_adapters<'a>(protocol: &str, available: &[&'a AnyAdapter]) -> Vec<&'a AnyAdapter> {
+    let requested = protocol.to_ascii_lowercase();
+    let mut similar = available.to_vec();
+    similar.retain(|adapter| {
+        // Versions of one protocol share a stem, so all of them are suggested.
+        let stem = adapter.protocol.get(..4);
+        adapter.schemes.contains(&requested.as_str())
+            || adapter.title.eq_ignore_ascii_case(&requested)
+            || stem.is_some_and(|stem| requested.starts_with(stem))
+    });
+    if similar.is_empty() {
+        let suggestion = nearest(&requested, available.iter().map(|adapter| adapter.protocol));
+        let closest = available
+            .iter()
+            .find(|adapter| Some(adapter.protocol) == suggestion);
+        similar.extend(closest);
+    }
+    similar
+}
+
+/// Lists the values of `protocol` that select these adapters.
+fn protocol_choices(adapters: &[&AnyAdapter]) -> String {
+    let describe = |adapter: &&AnyAdapter| {
+        format!(
+            "`protocol = \"{}\"` for {}",
+            adapter.protocol, adapter.title
+        )
+    };
+    adapters
+        .iter()
+        .map(describe)
+        .collect::<Vec<_>>()
+        .join(", or ")
+}
+
+/// Selects the adapter by the scheme of a broker's first URL.
+fn adapter_for_url<'a>(
+    section: &Section,
+    brokers: &[&'a AnyAdapter],
+    out: &mut Diagnostics,
+) -> Option<&'a AnyAdapter> {
+    let url = *section.texts("url").first()?;
+    let mut location = section.item("url", 0);
+    // A login may contain a password, which neither the excerpt nor the help may show.
+    let has_login = url.contains('@');
+    if has_login {
+        location = location.without_excerpt();
+    }
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme);
+    let selected = scheme.and_then(|scheme| {
+        brokers
+            .iter()
+            .copied()
+            .find(|adapter| adapter.schemes.contains(&scheme))
+    });
+
+    if selected.is_none()
+        && let Some(scheme) = scheme
+        && let Some((protocol, usual)) = protocol_named(scheme, brokers)
+    {
+        report!(out, error "E044" at location, "`{scheme}` is a protocol, not a URL scheme";
+            help: "start the URL with `{}://`, and add `protocol = {protocol:?}`", usual.written);
+        return None;
+    }
+
+    // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol. A scheme that
+    // selects an adapter is only rejected if the table does not fit that adapter either.
+    if !has_login
+        && let Some(authority) = url.rsplit("://").next()
+        && let Some(usual) = scheme_for_port(authority, brokers)
+        && scheme != Some(usual.written)
+        && selected.is_none_or(|adapter| lacks_required_key(section, adapter))
+    {
+        report!(out, error "E044" at location,
+            "the scheme of `url` selects the protocol, and does not fit this port";
+            help: "write `url = \"{}://{authority}\"`", usual.written);
+        return None;
+    }
+
+    if selected.is_none() {
+        report_unknown_scheme(scheme, brokers, location, out);
+    }
+    selected
+}
+
+/// Looks `name` up among the protocols and the schemes of the command line. Returns the protocol,
+/// and the scheme to write for it.
+fn protocol_named(
+    name: &str,
+    brokers: &[&AnyAdapter],
+) -> Option<(&'static str, &'static UrlScheme)> {
+    brokers.iter().find_map(|adapter| {
+        let usual = usual_schemes(adapter)
+            .iter()
+            .find(|usual| name == usual.name || name == adapter.protocol)?;
+        Some((adapter.protocol, usual))
+    })
+}
+
+/// Returns the first scheme whose usual port is the one in `authority`.
+fn scheme_for_port(authority: &str, brokers: &[&AnyAdapter]) -> Option<&'static UrlScheme> {
+    let (_, port) = authority.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
+    brokers
+        .iter()
+        .copied()
+        .flat_map(usual_schemes)
+        .find(|usual| usual.port == Some(port))
+}
+
+/// Returns whether the table lacks the first of the options that `adapter` requires.
+fn lacks_required_key(section: &Section, adapter: &AnyAdapter) -> bool {
+    let schema = (adapter.options_schema)();
+    let first = schema["required"][0].as_str();
+    first.is_some_and(|key| !section.has(key))
+}
+
+/// Reports a URL whose scheme is missing or belongs to no adapter.
+fn report_unknown_scheme(
+    scheme: Option<&str>,
+    brokers: &[&AnyAdapter],
+    location: Location,
+    out: &mut Diagnostics,
+) {
+    let mut seen = HashSet::new();
+    let schemes = brokers.iter().flat_map(|adapter| adapter.schemes).copied();
+    let schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
+    let help = format!("start the URL with one of `{}://`", schemes.join("://`, `"));
+    let Some(scheme) = scheme else {
+        let message = "the URL has no scheme, which selects the protocol";
+        out.error("E044", location, message, help);
+        return;
+    };
+    let help = match nearest(scheme, schemes) {
+        Some(suggestion) => format!("did you mean `{suggestion}://`?"),
+        None => format!("{help}; {BUILD_HINT}"),
+    };
+    let message = format!("this build has no protocol for `{scheme}://`");
+    out.error("E044", location, message, help);
+}
