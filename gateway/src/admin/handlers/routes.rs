@@ -217,11 +217,10 @@ fn quantile(histogram: &LatencyCounts, fraction: f64) -> Option<f64> {
     }
     let mut below = 0;
     let bounds = LATENCY_BUCKETS.into_iter().chain([f64::MAX]);
-    let mut found = bounds.zip(counts).filter(|(_, count)| {
+    let (bound, _) = bounds.zip(counts).find(|(_, count)| {
         below += count;
         below as f64 >= total as f64 * fraction
-    });
-    let (bound, _) = found.next()?;
+    })?;
     // Clamp the overflow bucket to the largest finite bound.
     Some(bound.min(LATENCY_BUCKETS[LATENCY_BUCKETS.len() - 1]))
 }
