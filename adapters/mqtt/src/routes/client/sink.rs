@@ -32,6 +32,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Remembers that a route woke the connection's task, so that idle routes are not polled.
 #[derive(Default)]
 pub(crate) struct RouteWaker {
+    /// Whether there has been no wakeup since the last poll.
     is_idle: AtomicBool,
     task: AtomicWaker,
 }
@@ -44,8 +45,14 @@ impl RouteWaker {
             return false;
         }
         self.task.register(cx.waker());
+        // Set before the caller polls, so that a wakeup during the poll is not overwritten.
         self.is_idle.store(true, Ordering::SeqCst);
         true
+    }
+
+    /// Makes the next [`take_wakeup`](Self::take_wakeup) return `true`, without waking the task.
+    fn mark_ready(&self) {
+        self.is_idle.store(false, Ordering::SeqCst);
     }
 }
 
@@ -55,7 +62,7 @@ impl Wake for RouteWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.is_idle.store(false, Ordering::SeqCst);
+        self.mark_ready();
         self.task.wake();
     }
 }
@@ -66,6 +73,7 @@ pub(crate) struct BrokerRouteSink {
     handle: SinkHandle,
     converter: PublishConverter,
     wakeup: Arc<RouteWaker>,
+    /// `wakeup` as a [`Waker`].
     waker: Waker,
     /// The QoS on this connection. `None` while the route cannot send.
     qos: Option<QoS>,
@@ -126,7 +134,8 @@ impl BrokerRouteSink {
         let mut cx = Context::from_waker(&self.waker);
         if let Poll::Ready(count) = self.handle.poll_recv_many(&mut cx, batch, max) {
             self.is_closed = count.is_none();
-            self.wakeup.is_idle.store(false, Ordering::SeqCst);
+            // Only `Pending` guarantees a wakeup, and the route may have more messages.
+            self.wakeup.mark_ready();
         }
     }
 }
@@ -185,11 +194,19 @@ pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
         }
         ReasonCode::PacketIdentifierInUse => Outcome::Unavailable,
         reason if reason.is_outage() => Outcome::Unavailable,
+        // The code does not say whether the message or the broker is at fault. The route decides
+        // that from the outcomes of other messages.
         _ => Outcome::Uncertain,
     }
 }
 
 /// The routes that write to one connection, served round-robin.
+///
+/// A delivery moves from its route into `batch`, and from there to the connection through
+/// [`next`](Self::next). The connection gives it back with [`complete`](Self::complete) or
+/// [`interrupt`](Self::interrupt). When the connection ends,
+/// [`return_unsent`](Self::return_unsent) must empty `batch`, because the next connection may
+/// renumber the sinks.
 pub(crate) struct BrokerSinks {
     sinks: Vec<BrokerRouteSink>,
     /// The sink that `batch` came from.
@@ -239,7 +256,8 @@ impl BrokerSinks {
         may_lower_qos: bool,
         has_requests: bool,
     ) {
-        // Dropping a handle would end its open requests.
+        // Closed sinks are removed only here, because a `PendingDelivery` has its sink's index.
+        // One that awaits replies stays, because dropping its handle would end its open requests.
         self.sinks
             .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
         self.retain_available = granted.retain;
@@ -256,11 +274,11 @@ impl BrokerSinks {
     /// Asks the routes for their retained messages if that is due on this connection.
     pub(crate) fn request_resync(&mut self, now: Instant) {
         if self.resync.take_due(now) && self.retain_available {
-            let mirrors = self
-                .sinks
-                .iter()
-                .filter(|sink| sink.converter.keeps_retain());
-            mirrors.for_each(|sink| sink.handle.request_resync());
+            for sink in &self.sinks {
+                if sink.converter.keeps_retain() {
+                    sink.handle.request_resync();
+                }
+            }
         }
     }
 
@@ -288,7 +306,11 @@ impl BrokerSinks {
     ) {
         for sink in &mut self.sinks {
             if sink.config.awaits_replies() {
-                sink.set_qos(rejection.map_or_else(|| sink.negotiate(granted, may_lower_qos), Err));
+                let qos = match rejection {
+                    Some(reason) => Err(reason),
+                    None => sink.negotiate(granted, may_lower_qos),
+                };
+                sink.set_qos(qos);
             }
         }
     }
@@ -298,6 +320,9 @@ impl BrokerSinks {
     }
 
     /// Returns the next message to send. `capacity` is the free part of the send window.
+    ///
+    /// Returns `None` if there is no message or the next one must wait. Only a new message wakes
+    /// `cx`, so call this again after a completion or after clearing `delays_resent`.
     pub(crate) fn next(
         &mut self,
         cx: &Context<'_>,
@@ -309,71 +334,122 @@ impl BrokerSinks {
             if self.batch.is_empty() {
                 self.receive(cx, capacity);
             }
-            let sink = self.sinks.get_mut(self.current)?;
-            if capacity == 0 && sink.qos > Some(QoS::AtMostOnce) {
-                return None;
-            }
-            // Send a suspected poison message alone. If it ends the connection, other messages in
-            // flight would become suspects too.
-            let is_suspect = self.batch.last()?.attempt >= SUSPECT_AFTER_ATTEMPTS;
-            if self.pending > 0 && (is_suspect || self.is_suspect_pending) {
-                return None;
-            }
-            if self.delays_resent && Resent::of(&self.batch.last()?.envelope).is_some() {
+            let sink = self.sinks.get(self.current)?;
+            let oldest = self.batch.last()?;
+            if self.must_wait(oldest, sink.qos, capacity) {
                 return None;
             }
             let delivery = self.batch.pop()?;
-            let Some(qos) = sink.qos else {
-                sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
+            let Some(mut publish) = self.convert(&delivery, now) else {
                 continue;
             };
-            let route = &sink.config.route;
-            let limits = ReceiverLimits {
-                qos,
-                max_message_bytes: route.max_message_bytes,
-                retain_available: self.retain_available,
-            };
-            let mut publish = match sink.converter.publish(&delivery.envelope, limits, now) {
-                Ok(publish) => publish,
-                Err((outcome, reason)) => {
-                    sink.handle.fail(delivery.id, outcome, reason);
-                    continue;
-                }
-            };
-            if publish.retain && Resent::of(&delivery.envelope).is_some() {
-                if self.held.is_up_to_date(&publish) {
-                    sink.handle.complete([(delivery.id, Outcome::Filtered)]);
-                    continue;
-                }
-                self.resync.resent(now);
-            }
-            let request = sink.config.awaits_replies().then(|| {
-                let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
-                // A later subscriber could not reply in time.
-                publish.retain = false;
-                publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
-                requests.open(&mut publish, sink.handle.completer(), delivery.id, deadline)
-            });
-            let pending = PendingDelivery {
-                sink: self.current,
-                held_key: publish.retain.then(|| self.held.record(&publish, false)),
-                topic_hash: AcceptedTopics::hash(&publish.topic),
-                needs_subscriber: request.is_some()
-                    || (sink.config.needs_subscriber && !publish.retain),
-                is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
-                delivery,
-                request,
-            };
-            self.pending += 1;
-            self.is_suspect_pending = is_suspect;
+            // This can clear the retain flag, which `start_delivery` reads.
+            let request = self.open_request(&delivery, &mut publish, requests, now);
+            let pending = self.start_delivery(delivery, &publish, request);
             return Some((publish, pending));
+        }
+    }
+
+    /// Returns whether `delivery`, and with it the rest of the batch, cannot be sent yet.
+    fn must_wait(&self, delivery: &Delivery, qos: Option<QoS>, capacity: usize) -> bool {
+        // Only QoS 1 and 2 count against the broker's Receive Maximum (MQTT 5.0 §4.9).
+        if capacity == 0 && matches!(qos, Some(QoS::AtLeastOnce | QoS::ExactlyOnce)) {
+            return true;
+        }
+        // Send a suspected poison message alone. If it ends the connection, other messages in
+        // flight would become suspects too.
+        if self.pending > 0 && (is_suspect(delivery) || self.is_suspect_pending) {
+            return true;
+        }
+        // Until the broker has sent its retained values, `held` cannot tell whether a resent value
+        // would overwrite one that takes precedence.
+        self.delays_resent && Resent::of(&delivery.envelope).is_some()
+    }
+
+    /// Builds the PUBLISH for a delivery of the current sink. If there is nothing to send, reports
+    /// the outcome to the route and returns `None`.
+    fn convert(&mut self, delivery: &Delivery, now: Instant) -> Option<Publish> {
+        let sink = &mut self.sinks[self.current];
+        let Some(qos) = sink.qos else {
+            // The sink was stopped after the batch was filled, as by `replies_subscribed`.
+            sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
+            return None;
+        };
+        let limits = ReceiverLimits {
+            qos,
+            max_message_bytes: sink.config.route.max_message_bytes,
+            retain_available: self.retain_available,
+        };
+        let publish = match sink.converter.publish(&delivery.envelope, limits, now) {
+            Ok(publish) => publish,
+            Err((outcome, reason)) => {
+                sink.handle.fail(delivery.id, outcome, reason);
+                return None;
+            }
+        };
+        if publish.retain && Resent::of(&delivery.envelope).is_some() {
+            // Publishing it would repeat the value to the broker's subscribers, or overwrite the
+            // value of one of its clients.
+            if self.held.is_up_to_date(&publish) {
+                sink.handle.complete([(delivery.id, Outcome::Filtered)]);
+                return None;
+            }
+            self.resync.resent(now);
+        }
+        Some(publish)
+    }
+
+    /// Turns `publish` into a request, if the current sink awaits replies.
+    fn open_request(
+        &self,
+        delivery: &Delivery,
+        publish: &mut Publish,
+        requests: &mut BrokerRequests,
+        now: Instant,
+    ) -> Option<RequestToken> {
+        let sink = &self.sinks[self.current];
+        if !sink.config.awaits_replies() {
+            return None;
+        }
+        let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
+        // A later subscriber could not reply in time.
+        publish.retain = false;
+        publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
+        Some(requests.open(publish, sink.handle.completer(), delivery.id, deadline))
+    }
+
+    /// Records that the connection takes a delivery of the current sink.
+    fn start_delivery(
+        &mut self,
+        delivery: Delivery,
+        publish: &Publish,
+        request: Option<RequestToken>,
+    ) -> PendingDelivery {
+        self.pending += 1;
+        self.is_suspect_pending = is_suspect(&delivery);
+        let held_key = publish.retain.then(|| self.held.record(publish, false));
+        let config = &self.sinks[self.current].config;
+        let route = &config.route;
+        // Without a subscriber, a request gets no reply. A retained message is delivered once the
+        // broker has stored it.
+        let needs_subscriber = request.is_some() || (config.needs_subscriber && !publish.retain);
+        PendingDelivery {
+            sink: self.current,
+            delivery,
+            request,
+            needs_subscriber,
+            held_key,
+            topic_hash: AcceptedTopics::hash(&publish.topic),
+            is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
         }
     }
 
     /// Fills the batch from the next route that has messages.
     fn receive(&mut self, cx: &Context<'_>, capacity: usize) {
         let count = self.sinks.len();
-        for index in (1..=count).map(|offset| (self.current + offset) % count) {
+        // The current route comes last, so that a busy route cannot starve the others.
+        for offset in 1..=count {
+            let index = (self.current + offset) % count;
             let sink = &mut self.sinks[index];
             let max = match sink.qos {
                 None => 0,
@@ -401,10 +477,15 @@ impl BrokerSinks {
             ReasonCode::NoMatchingSubscribers if pending.needs_subscriber => {
                 Outcome::Dropped(DropCause::NoSubscriber)
             }
-            ReasonCode::NotAuthorized
-                if pending.is_reliable && self.accepted.record_denied(pending.topic_hash) =>
-            {
-                Outcome::Uncertain
+            ReasonCode::NotAuthorized if pending.is_reliable => {
+                // If the broker denies a topic that it used to accept, its ACL is more likely at
+                // fault than the message, which must not be dead-lettered at once.
+                let may_be_outage = self.accepted.record_denied(pending.topic_hash);
+                if may_be_outage {
+                    Outcome::Uncertain
+                } else {
+                    outcome_of(reason)
+                }
             }
             reason => outcome_of(reason),
         }
@@ -414,11 +495,12 @@ impl BrokerSinks {
     /// which is that version's only way to refuse one.
     pub(crate) fn on_lost(&mut self, pending: &PendingDelivery) -> Outcome {
         let topic = pending.topic_hash;
-        let attempt = pending.delivery.attempt;
+        let is_first_attempt = pending.delivery.attempt == 0;
         let bytes = pending.delivery.envelope.payload.len();
-        let may_be_outage = self.accepted.record_lost(topic, bytes, attempt == 0);
-        // Only a suspect is sent alone.
-        if may_be_outage && attempt >= SUSPECT_AFTER_ATTEMPTS {
+        let may_be_outage = self.accepted.record_lost(topic, bytes, is_first_attempt);
+        // Only a suspect is sent alone, so only then can the close be the answer to this message.
+        // `Uncertain` keeps the route from treating it as poison during an outage.
+        if may_be_outage && is_suspect(&pending.delivery) {
             Outcome::Uncertain
         } else {
             Outcome::Indeterminate
@@ -435,7 +517,11 @@ impl BrokerSinks {
         requests: &mut BrokerRequests,
     ) {
         self.pending = self.pending.saturating_sub(1);
-        if let Some(key) = pending.held_key.filter(|_| outcome.reached().is_none()) {
+        // The value was recorded before it was sent. If the broker may not have it, a resent copy
+        // must not be filtered as up to date.
+        if let Some(key) = pending.held_key
+            && outcome.reached().is_none()
+        {
             self.held.forget(key);
         }
         let sink = &mut self.sinks[pending.sink];
@@ -443,7 +529,9 @@ impl BrokerSinks {
             match (outcome.reached(), pending.request) {
                 // The reply completes the delivery.
                 (Some(_), Some(_)) => return,
+                // The route awaits no reply from the broker, but its requester needs one.
                 (Some(level), None) => outcome = confirmation(level),
+                // The failure completes the delivery, so a reply or a timeout must not.
                 (None, Some(token)) => drop(requests.close(token)),
                 (None, None) => {}
             }
@@ -483,6 +571,7 @@ impl BrokerSinks {
         let results: Vec<_> = returned
             .map(|delivery| (delivery.id, Outcome::Unavailable))
             .collect();
+        // `batch` is newest first.
         sink.handle.complete(results.into_iter().rev());
     }
 
@@ -501,6 +590,11 @@ impl BrokerSinks {
     pub(crate) const fn is_idle(&self) -> bool {
         self.batch.is_empty()
     }
+}
+
+/// Returns whether the message is suspected of ending the connections that carry it.
+const fn is_suspect(delivery: &Delivery) -> bool {
+    delivery.attempt >= SUSPECT_AFTER_ATTEMPTS
 }
 
 /// Returns the empty reply of a route that only confirms the publish to its requester.

@@ -1,4 +1,8 @@
 //! Sends PUBLISH to the client, from the session's queue and within the client's Receive Maximum.
+//!
+//! A message moves from the session's queue to `outgoing.copies`, and from there into the write
+//! buffer. At QoS 1 and 2 it then stays in `outgoing.in_flight` until the client acknowledges it.
+//! `outgoing.resend` has the messages that an earlier connection left in flight.
 
 use std::task::Context;
 
@@ -24,54 +28,92 @@ enum WriteResult {
     Undeliverable,
 }
 
+/// The result of trying to send the first message of a queue.
+#[must_use]
+enum SendResult<T> {
+    /// The message was sent or discarded.
+    Done,
+    /// The message must wait. The caller puts it back and stops, so that none overtakes it.
+    Blocked(T),
+}
+
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Encodes messages until the batch or the window is full, or the queue is empty. Messages that
     /// an earlier connection left in flight go first, in their original order.
     pub(super) fn encode_outgoing(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         while self.write.pending_bytes() < BATCH_BYTES {
-            if !self.outgoing.resend.is_empty()
-                && self.free_window() > 0
-                && let Some(entry) = self.outgoing.resend.pop_front()
-            {
-                if let Some(blocked) = self.resend(entry)? {
-                    self.outgoing.resend.push_front(blocked);
+            if let Some(entry) = self.next_resend() {
+                if let SendResult::Blocked(entry) = self.resend(entry)? {
+                    self.outgoing.resend.push_front(entry);
                     break;
                 }
                 continue;
             }
             if self.outgoing.copies.is_empty() {
-                let resumed = self.outgoing.resend.is_empty();
-                if resumed {
-                    self.replay_retained();
-                    self.has_backlog = self.session.shares().pull(&self.session)
-                        || !self.outgoing.replays.is_empty();
-                }
-                let window = if resumed { self.free_window() } else { 0 };
-                let bytes = BATCH_BYTES - self.write.pending_bytes();
-                let pull = PullLimits { bytes, window };
-                if self.outgoing.loading.is_some() {
-                    self.load_paged_out(cx);
-                }
-                let mut outbound = self.session.outbound();
-                let more = outbound.pull(pull, &mut self.outgoing.copies);
-                let has_space = outbound.take_room_for_routes();
-                drop(outbound);
-                if has_space {
-                    self.session.notify_routes();
-                }
-                if more && self.load_paged_out(cx) && self.outgoing.copies.is_empty() {
+                let has_loaded = self.pull_copies(cx);
+                // Loaded messages enter the session's queue, so they need another pull.
+                if has_loaded && self.outgoing.copies.is_empty() {
                     continue;
                 }
             }
             let Some(copy) = self.outgoing.copies.pop_front() else {
                 break;
             };
-            if let Some(blocked) = self.send(copy, cx)? {
-                self.outgoing.copies.push_front(blocked);
+            if let SendResult::Blocked(copy) = self.send(copy, cx)? {
+                self.outgoing.copies.push_front(copy);
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Takes the next message to resend, if the window has room. This connection's Receive Maximum
+    /// may be lower than that of the connection that first sent it.
+    fn next_resend(&mut self) -> Option<InFlightCopy> {
+        if self.outgoing.resend.is_empty() || self.free_window() == 0 {
+            return None;
+        }
+        self.outgoing.resend.pop_front()
+    }
+
+    /// Moves messages from the session's queue to `outgoing.copies`. Returns whether the queue was
+    /// refilled from the store afterwards.
+    fn pull_copies(&mut self, cx: &mut Context<'_>) -> bool {
+        let window = if self.outgoing.resend.is_empty() {
+            self.queue_backlog();
+            self.free_window()
+        } else {
+            // New QoS 1 and 2 messages must not overtake the resends. QoS 0 needs no window.
+            0
+        };
+        let bytes = BATCH_BYTES - self.write.pending_bytes();
+        let limits = PullLimits { bytes, window };
+        // `pull` does not ask for a load while one is in progress, so that one is polled here.
+        if self.outgoing.loading.is_some() {
+            self.load_paged_out(cx);
+        }
+
+        let mut outbound = self.session.outbound();
+        let needs_load = outbound.pull(limits, &mut self.outgoing.copies);
+        let has_room = outbound.take_room_for_routes();
+        // `load_paged_out` takes this lock too.
+        drop(outbound);
+
+        if has_room {
+            self.session.notify_routes();
+        }
+        if !needs_load {
+            return false;
+        }
+        self.load_paged_out(cx)
+    }
+
+    /// Moves retained messages and those of shared subscriptions into the session's queue. If some
+    /// do not fit, `has_backlog` makes the connection retry on a timer.
+    fn queue_backlog(&mut self) {
+        self.replay_retained();
+        let is_over_budget = self.session.shares().pull(&self.session);
+        self.has_backlog = is_over_budget || !self.outgoing.replays.is_empty();
     }
 
     /// Queues retained messages for new subscriptions, but not ahead of a SUBACK. MQTT allows that,
@@ -99,13 +141,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         &mut self,
         mut copy: MessageCopy,
         cx: &mut Context<'_>,
-    ) -> Result<Option<MessageCopy>, CloseReason> {
+    ) -> Result<SendResult<MessageCopy>, CloseReason> {
         // The client remembers the identifier of a QoS 2 message. If it were sent before the
         // commit, a restart could reuse the identifier for another message, which the client would
         // discard as a duplicate.
         if copy.qos == QoS::ExactlyOnce && self.waiter.poll(copy.commit, cx).is_pending() {
             if self.session.journal().health() != StoreHealth::Full {
-                return Ok(Some(copy));
+                return Ok(SendResult::Blocked(copy));
             }
             // The store may have room only after this message is delivered, for example from a
             // spool. At QoS 1 the client remembers no identifier.
@@ -113,14 +155,15 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         if !self.session.may_deliver(false, copy.message.topic()) {
             // It was queued under ACL rules that no longer apply.
-            self.discard(copy, false);
-            return Ok(None);
+            self.discard(copy);
+            return Ok(SendResult::Done);
         }
         if copy.message.expires_at().is_some_and(|at| at <= self.now) {
             self.server.metrics.expired.add(1);
-            self.discard(copy, false);
-            return Ok(None);
+            self.discard(copy);
+            return Ok(SendResult::Done);
         }
+        // The sequence number is stored, so a resend after a restart has the same identifier.
         let packet_id = OutboundWindow::packet_id(copy.seq);
         match self.write_copy(&copy, packet_id, false)? {
             WriteResult::Written => {
@@ -131,49 +174,54 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                         pubrec_received: false,
                     });
                 }
-                Ok(None)
             }
-            WriteResult::Blocked => Ok(Some(copy)),
-            WriteResult::Undeliverable => {
-                self.discard(copy, false);
-                Ok(None)
-            }
+            WriteResult::Blocked => return Ok(SendResult::Blocked(copy)),
+            WriteResult::Undeliverable => self.discard(copy),
         }
+        Ok(SendResult::Done)
     }
 
     /// Resends what an earlier connection left unfinished: PUBREL after a PUBREC, otherwise PUBLISH
     /// with DUP. Such a message no longer expires.
-    fn resend(&mut self, entry: InFlightCopy) -> Result<Option<InFlightCopy>, CloseReason> {
+    fn resend(&mut self, entry: InFlightCopy) -> Result<SendResult<InFlightCopy>, CloseReason> {
+        // The client already has the message, so the ACL no longer matters.
         if entry.pubrec_received {
-            return match self.connection.resume_released(entry.packet_id) {
-                Ok(()) => {
-                    let pubrel = Packet::PubRel(Ack::new(entry.packet_id, ReasonCode::Success));
-                    let commit = entry.copy.commit;
-                    self.outgoing.in_flight.push_back(entry);
-                    self.server.metrics.retransmitted.add(1);
-                    self.send_after_commit(commit, pubrel).map(|()| None)
-                }
-                Err(_) => Ok(Some(entry)),
-            };
+            return self.resend_pubrel(entry);
         }
         if !self.session.may_deliver(false, entry.copy.message.topic()) {
-            self.discard(entry.copy, false);
-            return Ok(None);
+            // It was first sent under ACL rules that no longer apply.
+            self.discard(entry.copy);
+            return Ok(SendResult::Done);
         }
         match self.write_copy(&entry.copy, entry.packet_id, true)? {
             WriteResult::Written => {
                 self.server.metrics.retransmitted.add(1);
                 self.outgoing.in_flight.push_back(entry);
-                Ok(None)
             }
-            WriteResult::Blocked => Ok(Some(entry)),
-            WriteResult::Undeliverable => {
-                self.discard(entry.copy, entry.pubrec_received);
-                Ok(None)
-            }
+            WriteResult::Blocked => return Ok(SendResult::Blocked(entry)),
+            WriteResult::Undeliverable => self.discard(entry.copy),
         }
+        Ok(SendResult::Done)
     }
 
+    fn resend_pubrel(
+        &mut self,
+        entry: InFlightCopy,
+    ) -> Result<SendResult<InFlightCopy>, CloseReason> {
+        // The message occupies its identifier and a slot of the window until PUBCOMP.
+        if self.connection.resume_released(entry.packet_id).is_err() {
+            return Ok(SendResult::Blocked(entry));
+        }
+        let pubrel = Packet::PubRel(Ack::new(entry.packet_id, ReasonCode::Success));
+        let commit = entry.copy.commit;
+        self.outgoing.in_flight.push_back(entry);
+        self.server.metrics.retransmitted.add(1);
+        // The earlier connection may have ended before its PUBREC was committed.
+        self.send_after_commit(commit, pubrel)?;
+        Ok(SendResult::Done)
+    }
+
+    /// Encodes a PUBLISH into the write buffer. At QoS 1 and 2, this takes a slot of the window.
     fn write_copy(
         &mut self,
         copy: &MessageCopy,
@@ -218,30 +266,35 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                     .add(1);
                 Ok(WriteResult::Undeliverable)
             }
-            Err(_) => Err(CloseReason::with_code(
+            Err(SendError::NotConnected) => Err(CloseReason::with_code(
                 CloseCause::ProtocolError,
                 ReasonCode::UnspecifiedError,
             )),
         }
     }
 
-    /// Completes a message that will not be sent.
-    fn discard(&self, mut copy: MessageCopy, pubrec_received: bool) {
+    /// Completes a message that will not be sent, and for which no PUBREC has arrived.
+    fn discard(&self, mut copy: MessageCopy) {
         if let Some(ticket) = copy.ticket.take() {
             ticket.rejected();
         }
+        // The session's queue released a QoS 0 message when it was pulled.
         if copy.qos != QoS::AtMostOnce {
+            let pubrec_received = false;
             self.session.complete(&[(copy, pubrec_received)]);
         }
     }
 
-    /// Handles PUBREC. It is stored before PUBREL is sent.
+    /// Handles PUBREC. It is stored before PUBREL is sent: the client forgets the identifier at
+    /// PUBREL, and would take a PUBLISH that is resent after a restart for a new message.
     pub(super) fn on_received(&mut self, packet_id: PacketId) -> Result<(), CloseReason> {
         let pubrel = Packet::PubRel(Ack::new(packet_id, ReasonCode::Success));
         let token = match self.outgoing.position(packet_id) {
             Some(index) => {
                 let entry = &mut self.outgoing.in_flight[index];
-                if !std::mem::replace(&mut entry.pubrec_received, true) {
+                // A repeated PUBREC waits for the commit of the first.
+                if !entry.pubrec_received {
+                    entry.pubrec_received = true;
                     entry.copy.commit = self.session.persister().save_pubrec(&entry.copy);
                 }
                 entry.copy.commit
