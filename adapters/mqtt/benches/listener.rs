@@ -148,11 +148,16 @@ async fn connect(addr: SocketAddr, id: &str) -> (OwnedReadHalf, OwnedWriteHalf) 
 }
 
 fn publish(topic: &str, qos: QoS, id: u64) -> BytesMut {
-    let packet_id = PacketId::new(u16::try_from(id % 65_535 + 1).unwrap());
+    let packet_id = match qos {
+        QoS::AtMostOnce => None,
+        QoS::AtLeastOnce | QoS::ExactlyOnce => {
+            PacketId::new(u16::try_from(id % 65_535 + 1).unwrap())
+        }
+    };
     encoded(&Packet::Publish(Publish {
         qos,
         topic: TopicName::parse(topic).unwrap(),
-        packet_id: packet_id.filter(|_| qos != QoS::AtMostOnce),
+        packet_id,
         payload: Bytes::from_static(&[7; 64]),
         ..Publish::default()
     }))

@@ -165,7 +165,10 @@ impl Adapter for MqttListener {
             let configured = listener.max_sessions.map(|count| count.as_u64());
             let sessions = configured.unwrap_or(sessions_left).min(sessions_left);
             sessions_left -= sessions;
-            total += sessions * (SESSION_BYTES + TLS_BYTES * u64::from(listener.tls.is_some()));
+            total += sessions * SESSION_BYTES;
+            if listener.tls.is_some() {
+                total += sessions * TLS_BYTES;
+            }
         }
         total
     }

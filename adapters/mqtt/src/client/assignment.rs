@@ -210,7 +210,8 @@ impl SessionAssignment {
         let configured = self.configured;
         // All routes of a session move together, because they may share a subscription.
         let must_move: Vec<_> = (sources.iter().zip(&owners))
-            .filter_map(|(source, owner)| owner.filter(|_| source.needs_sink_session))
+            .filter(|(source, _)| source.needs_sink_session)
+            .filter_map(|(_, owner)| *owner)
             .filter(|session| *session >= configured)
             .collect();
         let mut readers = vec![SessionReaders::default(); self.client_ids.len()];
@@ -238,11 +239,21 @@ impl SessionAssignment {
         for index in unplaced {
             let source = &sources[index];
             let round_robin = (0..configured).map(|offset| (index + offset) % configured);
-            let overlapping: Vec<_> = (sources.iter().zip(&owners))
-                .filter_map(|(other, owner)| owner.filter(|_| overlap(source, other)))
+            let placed = || {
+                let pairs = sources.iter().zip(&owners);
+                pairs.filter_map(|(other, owner)| owner.map(|session| (other, session)))
+            };
+            let overlapping: Vec<_> = placed()
+                .filter(|&(other, _)| overlap(source, other))
+                .map(|(_, session)| session)
                 .collect();
+            let usable = if self.allows_added {
+                readers.len()
+            } else {
+                configured
+            };
             let find = |wanted: SessionReaders, avoided: &[usize]| {
-                let added = (configured..readers.len()).filter(|_| self.allows_added);
+                let added = configured..usable;
                 let mut sessions = round_robin.clone().chain(added);
                 sessions.find(|session| readers[*session] == wanted && !avoided.contains(session))
             };
@@ -250,15 +261,15 @@ impl SessionAssignment {
             let preferred = index % configured;
             let empty = find(SessionReaders::default(), &[]);
             let alike = find(kind, &[]);
-            let mut placed = sources.iter().zip(&owners);
-            let twin = placed.find_map(|(other, owner)| owner.filter(|_| share(source, other)));
-            let fitting = match source.spills {
-                _ if twin.is_some() => twin,
-                true => empty,
-                false if readers[preferred].spilling || overlapping.contains(&preferred) => {
-                    find(kind, &overlapping).or(empty)
-                }
-                false => Some(preferred),
+            let twin = placed().find(|&(other, _)| share(source, other));
+            let fitting = if let Some((_, session)) = twin {
+                Some(session)
+            } else if source.spills {
+                empty
+            } else if readers[preferred].spilling || overlapping.contains(&preferred) {
+                find(kind, &overlapping).or(empty)
+            } else {
+                Some(preferred)
             };
             let session = match fitting {
                 Some(session) => session,

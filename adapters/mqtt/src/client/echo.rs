@@ -79,10 +79,10 @@ impl EchoWindow {
             self.prompt_echoes += 1;
         }
         let via = match expected.copies {
-            0 => self.expected.remove(&digest).map(|expected| expected.via),
-            _ => Some(expected.via.clone()),
+            0 => self.expected.remove(&digest)?.via,
+            _ => expected.via.clone(),
         };
-        via.filter(|_| is_echo)
+        is_echo.then_some(via)
     }
 
     /// Starts a new connection, with or without the bridge bit.

@@ -245,7 +245,10 @@ impl SessionFilters {
                 })
             })
             .collect();
-        for replacement in replacements.iter().filter(|_| uses_temporary) {
+        if !uses_temporary {
+            return replacements;
+        }
+        for replacement in &replacements {
             let entry = SessionFilter {
                 removed: true,
                 ..SessionFilter::new(replacement.temporary.clone(), false)

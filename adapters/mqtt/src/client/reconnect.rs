@@ -269,13 +269,16 @@ impl<D: Dial> BrokerConnection<D> {
     }
 
     fn redirected(&mut self, close_reason: &CloseReason, from: &BrokerUrl) -> Retry {
+        if !self.session.broker.mqtt().follow_redirect {
+            return Retry::Slow;
+        }
         let reference = close_reason
             .server_reference
             .as_ref()
             .map_or("", Utf8Bytes::as_str);
         let mut servers = reference.split(' ');
         let server = servers.find_map(|text| URLS.parse_authority(text, from.tls).ok());
-        let Some(url) = server.filter(|_| self.session.broker.mqtt().follow_redirect) else {
+        let Some(url) = server else {
             return Retry::Slow;
         };
         info!(addr = %url, "following broker redirect");

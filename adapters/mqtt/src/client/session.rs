@@ -305,7 +305,9 @@ impl ClientSession {
         let removed = self.outbox.interrupt(|message| {
             let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
             let Some(pending) = message.item.pending.take() else {
-                message.item.suspected_disconnects += u8::from(is_oldest_suspect);
+                if is_oldest_suspect {
+                    message.item.suspected_disconnects += 1;
+                }
                 if message.item.suspected_disconnects >= MAX_SUSPECTED_DISCONNECTS {
                     warn!(%reason, "dropped a stored message that keeps ending the connection");
                     poison = message.item.stored.take();
@@ -334,8 +336,12 @@ impl ClientSession {
         endpoints.sinks.return_unsent(None);
         // The next run sends the stored messages that their sources will not send again.
         let keeps_rows = close_reason.kind == DisconnectKind::Shutdown && !is_removed;
-        let rows = removed.into_iter().filter_map(|sent| sent.stored);
-        for stored_copy in rows.filter(|_| !keeps_rows).chain(poison) {
+        if !keeps_rows {
+            for stored_copy in removed.into_iter().filter_map(|sent| sent.stored) {
+                self.outbox_store.delete(&stored_copy);
+            }
+        }
+        if let Some(stored_copy) = poison {
             self.outbox_store.delete(&stored_copy);
         }
     }

@@ -57,7 +57,9 @@ impl FirstSession {
 
     pub(super) fn disconnected(&mut self, kind: DisconnectKind) {
         self.is_connected = false;
-        self.losses += u64::from(may_be_takeover(kind));
+        if may_be_takeover(kind) {
+            self.losses += 1;
+        }
     }
 }
 

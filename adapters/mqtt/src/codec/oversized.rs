@@ -109,11 +109,16 @@ impl PayloadSkipper {
 /// Returns the topic of the incomplete PUBLISH at the front of `src`, unless it is an alias.
 pub(crate) fn pending_topic(src: &[u8]) -> Option<TopicName> {
     let (first, rest) = src.split_first()?;
-    (first >> 4 == PacketType::Publish as u8).then_some(())?;
+    if first >> 4 != PacketType::Publish as u8 {
+        return None;
+    }
     let (_, length_bytes) = varint::decode(rest).ok()??;
     let (length, rest) = rest.get(length_bytes..)?.split_first_chunk()?;
     let topic = std::str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
-    TopicName::parse(topic).ok().filter(|_| !topic.is_empty())
+    if topic.is_empty() {
+        return None;
+    }
+    TopicName::parse(topic).ok()
 }
 
 #[cfg(test)]
@@ -131,7 +136,10 @@ mod tests {
         properties.message.user_properties = user_properties;
         Publish {
             qos,
-            packet_id: PacketId::new(7).filter(|_| qos != QoS::AtMostOnce),
+            packet_id: match qos {
+                QoS::AtMostOnce => None,
+                QoS::AtLeastOnce | QoS::ExactlyOnce => PacketId::new(7),
+            },
             topic: TopicName::parse("a/b").unwrap(),
             payload: vec![b'x'; payload].into(),
             properties,

@@ -484,7 +484,9 @@ pub(super) fn write_diagnostics(
     reason_string: Option<&Utf8Bytes>,
     user_properties: &UserProperties,
 ) {
-    if let Some(text) = reason_string.filter(|_| optional.reason_string) {
+    if optional.reason_string
+        && let Some(text) = reason_string
+    {
         sink.property_binary(PropertyId::ReasonString, text.as_bytes());
     }
     if optional.user_properties {

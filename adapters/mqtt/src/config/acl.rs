@@ -53,8 +53,11 @@ impl Pattern for TopicFilter {
     }
 
     fn topic_prefix(&self) -> &str {
+        if self.is_shared() {
+            return "";
+        }
         let prefix = self.as_str().split(['/', '+', '#']).next();
-        prefix.filter(|_| !self.is_shared()).unwrap_or_default()
+        prefix.unwrap_or_default()
     }
 }
 

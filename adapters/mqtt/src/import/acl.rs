@@ -131,8 +131,10 @@ impl AclFile {
     /// Mosquitto replaces the client ID with the user name.
     pub(super) fn rules(&self, login: Login, id_is_user: bool) -> Vec<Table> {
         let mut patterns = self.patterns.clone();
-        for entry in patterns.iter_mut().filter(|_| id_is_user) {
-            entry.filter = entry.filter.replace("{client_id}", "{user}");
+        if id_is_user {
+            for entry in &mut patterns {
+                entry.filter = entry.filter.replace("{client_id}", "{user}");
+            }
         }
         let class = match login {
             Login::Password => "user:",

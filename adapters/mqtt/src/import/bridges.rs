@@ -66,8 +66,10 @@ impl BridgeTopic {
             return Err(setting.invalid("a pattern that is a topic filter after each prefix"));
         }
         let remote = [remote_prefix, pattern].concat();
-        let shared = remote.strip_prefix("$share/").filter(|_| !is_out);
-        let shared = shared.and_then(|rest| rest.split_once('/'));
+        let shared = match remote.strip_prefix("$share/") {
+            Some(rest) if !is_out => rest.split_once('/'),
+            Some(_) | None => None,
+        };
         let (pattern, local_prefix, remote_prefix) = match shared {
             // The messages arrive without `$share/NAME/`, so Mosquitto applies neither prefix.
             Some((_, filter)) => (filter, "", ""),
@@ -164,7 +166,9 @@ fn transport(
         return Ok(false);
     }
     let other_cas = ca_folder.or(scope.enabled("bridge_tls_use_os_certs")?);
-    if let Some(setting) = other_cas.filter(|_| ca_file.is_some()) {
+    if ca_file.is_some()
+        && let Some(setting) = other_cas
+    {
         notes.push(
             setting
                 .origin
@@ -297,7 +301,9 @@ fn session(
     let local_only = scope.enabled("notifications_local_only")?;
     let notifies = scope.flag("notifications")? != Some(false) && local_only.is_none();
     table.set("mqtt.notifications", notifies);
-    if let Some(setting) = scope.get("notification_topic").filter(|_| notifies) {
+    if let Some(setting) = scope.get("notification_topic")
+        && notifies
+    {
         table.text("mqtt.notification_topic", &setting.value);
     }
     if let Some(setting) = local_only {

@@ -106,8 +106,10 @@ impl Scope {
 
     /// Returns the setting if it is `true`.
     pub(super) fn enabled(&self, key: &str) -> Result<Option<&Setting>, ImportError> {
-        let is_enabled = self.flag(key)? == Some(true);
-        Ok(self.get(key).filter(|_| is_enabled))
+        if self.flag(key)? != Some(true) {
+            return Ok(None);
+        }
+        Ok(self.get(key))
     }
 
     /// Returns a number. A negative one means "no limit", like 0.

@@ -145,7 +145,8 @@ fn write_rules(
                 None => AclFile::allow_all(bridges.iter().flat_map(Bridge::reserved_filters)),
             };
             let has_names = group.rules.keys().any(|login| *login != Login::Anonymous);
-            if let Some((_, origin)) = source.file.as_ref().filter(|_| !has_names)
+            if let Some((_, origin)) = &source.file
+                && !has_names
                 && acl.uses_names()
             {
                 out.notes.push(origin.note(

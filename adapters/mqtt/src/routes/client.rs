@@ -86,7 +86,11 @@ impl BrokerEndpoints {
     ) -> Result<(Self, Vec<SubscriptionSpec>), ComponentError> {
         let requests = BrokerRequests::new(cx.process.gateway_id, connection);
         let awaits_replies = routes.sinks.iter().any(BrokerSink::awaits_replies);
-        let replies = requests.filter().filter(|_| awaits_replies);
+        let replies = if awaits_replies {
+            requests.filter()
+        } else {
+            None
+        };
         let specs = routes.sources.iter().flat_map(|source| {
             source.filters.iter().map(|filter| SubscriptionSpec {
                 filter: filter.clone(),

@@ -128,7 +128,9 @@ impl MappedProperties<'_> {
         if let Some(data) = &message.correlation_data {
             push(CORRELATION, &BASE64URL_NOPAD.encode(data))?;
         }
-        if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.is_request) {
+        if !self.is_request
+            && let Some(topic) = &message.response_topic
+        {
             push(RESPONSE_TOPIC, topic.as_str())?;
         }
         let trace = TraceProperties::find(&message.user_properties);
@@ -343,17 +345,23 @@ impl<'a> PropertiesBuilder<'a> {
                     let is_short = value.len() <= usize::from(u16::MAX);
                     let data = is_short.then(|| Bytes::copy_from_slice(value.as_bytes()));
                     self.properties.correlation_data = data;
-                    self.omitted += u32::from(!is_short);
+                    if !is_short {
+                        self.omitted += 1;
+                    }
                 }
                 CORRELATION | AMQP_CORRELATION_ID => {
                     let data = BASE64URL_NOPAD.decode(value.as_bytes()).ok();
                     let data = data.filter(|data| data.len() <= usize::from(u16::MAX));
-                    self.omitted += u32::from(data.is_none());
+                    if data.is_none() {
+                        self.omitted += 1;
+                    }
                     self.properties.correlation_data = data.map(Bytes::from);
                 }
                 RESPONSE_TOPIC | AMQP_REPLY_TO => {
                     self.properties.response_topic = TopicName::parse_strict(value).ok();
-                    self.omitted += u32::from(self.properties.response_topic.is_none());
+                    if self.properties.response_topic.is_none() {
+                        self.omitted += 1;
+                    }
                 }
                 CONTENT_TYPE => self.content_type(Some(value)),
                 TRACE_POSITION => self.push_trace(value),
@@ -387,7 +395,9 @@ impl<'a> PropertiesBuilder<'a> {
     fn content_type(&mut self, text: Option<&str>) {
         let Some(text) = text else { return };
         self.properties.content_type = Utf8Bytes::parse_strict(text).ok();
-        self.omitted += u32::from(self.properties.content_type.is_none());
+        if self.properties.content_type.is_none() {
+            self.omitted += 1;
+        }
     }
 }
 

@@ -120,7 +120,8 @@ impl PublishConverter {
             && envelope.trace.is_none()
             && envelope.dead_letter.is_none()
             && envelope.stored_peer_id.is_none();
-        if let Some(last) = self.last_properties.as_ref().filter(|_| cacheable)
+        if cacheable
+            && let Some(last) = &self.last_properties
             && last.headers == envelope.headers
             && last.via == envelope.via
             && last.content_type == envelope.content_type

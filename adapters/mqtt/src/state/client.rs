@@ -162,17 +162,20 @@ impl ClientConnection {
         let properties = &connect.properties;
         let v5 = connect.version.is_v5();
         let clean_session = connect.version == Version::V311 && connect.clean_start;
+        let session_expiry_secs = if v5 {
+            properties.session_expiry_secs.unwrap_or_default()
+        } else if clean_session {
+            // A 3.1.1 session ends with the connection or never. [MQTT311 3.1.2.4]
+            0
+        } else {
+            u32::MAX
+        };
         Self {
             limits,
             requested: RequestedParams {
                 version: connect.version,
                 keep_alive_secs: connect.keep_alive_secs,
-                session_expiry_secs: match v5 {
-                    true => properties.session_expiry_secs.unwrap_or_default(),
-                    // A 3.1.1 session ends with the connection or never. [MQTT311 3.1.2.4]
-                    false if clean_session => 0,
-                    false => u32::MAX,
-                },
+                session_expiry_secs,
             },
             skipper: PayloadSkipper::new(
                 connect.version,
@@ -292,11 +295,12 @@ impl ClientConnection {
         let negotiated = self.negotiate(&connack);
         let properties = &connack.properties;
         // Artemis keeps aliases in the session, which the previous connection may still change.
-        let aliases = properties
-            .topic_alias_maximum
-            .filter(|_| !negotiated.is_artemis)
-            .unwrap_or_default()
-            .min(self.limits.topic_aliases);
+        let aliases = if negotiated.is_artemis {
+            0
+        } else {
+            let offered = properties.topic_alias_maximum.unwrap_or_default();
+            offered.min(self.limits.topic_aliases)
+        };
         self.phase = Phase::Connected(Box::new(Established {
             encoder: Encoder {
                 version: negotiated.version,
@@ -454,9 +458,12 @@ impl Established {
     fn on_publish(&mut self, mut publish: Publish) -> ServerEvent {
         // The client allows no aliases. One that comes with its topic does no harm.
         let alias = publish.properties.topic_alias.take();
-        let violation = alias
-            .filter(|_| publish.topic.is_empty())
-            .map(|alias| Violation::TopicAliasUnknown { alias: alias.get() });
+        let violation = match alias {
+            Some(alias) if publish.topic.is_empty() => {
+                Some(Violation::TopicAliasUnknown { alias: alias.get() })
+            }
+            Some(_) | None => None,
+        };
         self.admit(publish, violation)
     }
 

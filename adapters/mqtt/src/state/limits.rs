@@ -211,6 +211,11 @@ impl ClientParams {
                 .map_or(u16::MAX, NonZeroU16::get)
                 .min(limits.max_inflight_out),
         };
+        let auth_method = if properties.authentication_method.is_some() {
+            limits.auth_method
+        } else {
+            None
+        };
         Self {
             version: connect.version,
             legacy: connect.legacy,
@@ -227,9 +232,7 @@ impl ClientParams {
             session_expiry_secs: properties.session_expiry_secs.unwrap_or_default(),
             keep_alive_secs,
             server_keep_alive_secs,
-            auth_method: limits
-                .auth_method
-                .filter(|_| properties.authentication_method.is_some()),
+            auth_method,
         }
     }
 

@@ -445,15 +445,17 @@ fn disconnect(version: Version, sender: Role) -> impl Strategy<Value = Packet> {
                 if version == Version::V311 {
                     return Packet::Disconnect(Disconnect::default());
                 }
-                Packet::Disconnect(Disconnect {
-                    reason,
-                    properties: DisconnectProperties {
-                        session_expiry_secs: expiry.filter(|_| sender == Role::Client),
-                        reason_string,
-                        server_reference: server_reference.filter(|_| sender == Role::Server),
-                        user_properties,
-                    },
-                })
+                let mut properties = DisconnectProperties {
+                    session_expiry_secs: None,
+                    reason_string,
+                    server_reference: None,
+                    user_properties,
+                };
+                match sender {
+                    Role::Client => properties.session_expiry_secs = expiry,
+                    Role::Server => properties.server_reference = server_reference,
+                }
+                Packet::Disconnect(Disconnect { reason, properties })
             },
         )
 }

@@ -84,7 +84,8 @@ proptest! {
         b in "[a-z]{1,4}",
         mut numbers in prop::collection::btree_set(any::<u64>(), 1..20),
     ) {
-        let (a, b) = (stored(&a), stored(&b));
+        let a = stored(&a);
+        let b = stored(&b);
         let range = KeyRange::prefix(keys::queued(QueueId::Session(a), 0).slice(..17));
         let keys: Vec<Bytes> =
             numbers.iter().map(|number| keys::queued(QueueId::Session(a), *number)).collect();
@@ -104,7 +105,8 @@ proptest! {
         long in 0usize..3,
     ) {
         let long = ["", &"x".repeat(955), &"x".repeat(3000)][long].to_owned();
-        let (one, two) = (long.clone() + &a, long + &b);
+        let one = long.clone() + &a;
+        let two = long + &b;
         let keys = [&one, &two].map(|topic| keys::retained("fleet", topic.as_bytes()));
         prop_assert_eq!(keys[0] == keys[1], one == two);
         for key in keys {

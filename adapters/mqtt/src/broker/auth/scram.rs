@@ -139,15 +139,19 @@ impl Challenge {
         let stored_key: Key = Sha256::digest(client_key).into();
         let pairs = stored_key.iter().zip(self.verifier.stored_key);
         let difference = pairs.fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b)));
-        (difference == 0).then_some(())?;
+        if difference != 0 {
+            return None;
+        }
         let signature = sign(&self.verifier.server_key, auth_message.as_bytes());
         Some(format!("v={}", BASE64.encode(&signature)))
     }
 }
 
 fn parse_text(bytes: &[u8]) -> Option<&str> {
-    let short = bytes.len() <= MAX_TEXT_BYTES;
-    std::str::from_utf8(bytes).ok().filter(|_| short)
+    if bytes.len() > MAX_TEXT_BYTES {
+        return None;
+    }
+    std::str::from_utf8(bytes).ok()
 }
 
 /// Decodes and normalizes a user name. `=2C` is a comma, `=3D` an equals sign, and any other `=` is

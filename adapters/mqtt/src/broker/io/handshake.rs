@@ -48,7 +48,11 @@ pub(super) fn serve_connection<I: PublishHandlerFactory>(
 ) -> impl Future<Output = ()> {
     let handshake = async move {
         // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
-        let address = remote.ip().filter(|_| !server.is_proxy(remote));
+        let address = if server.is_proxy(remote) {
+            None
+        } else {
+            remote.ip()
+        };
         let permit = server.admission.admit(address);
         let handshake = Handshake::new(&server);
         let eviction = evicted(&permit);
@@ -182,16 +186,19 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             registration,
         } = admitted;
         let access = session_guard.client_handle.access();
-        let response_prefix = access.response_topics();
+        let mut response_information = None;
+        if connect.properties.request_response_information == Some(true)
+            && let Some(prefix) = access.response_topics()
+        {
+            response_information = Utf8Bytes::parse(prefix.as_str()).ok();
+        }
         let admission = AcceptParams {
             session_present: session_guard.resumed,
             session_expiry_secs: session_guard.on_disconnect.expiry_secs,
             assigned_client_id: assigned.and_then(|id| ClientId::parse(&id).ok()),
             authentication_data: self.server_proof.take(),
             ordered: access.is_ordered(),
-            response_information: response_prefix
-                .filter(|_| connect.properties.request_response_information == Some(true))
-                .and_then(|prefix| Utf8Bytes::parse(prefix.as_str()).ok()),
+            response_information,
         };
         let connack = self.connection.accept(admission, Instant::now().into_std());
         self.server.metrics.packets_in(PacketType::Connect).add(1);

@@ -50,8 +50,11 @@ pub(crate) fn reauthorize_retained<I>(servers: &[Arc<ServerContext<I>>]) {
             };
             last.take_if(|(last, _)| !Arc::ptr_eq(last, session_ref));
             let (_, access) = last.get_or_insert_with(|| {
-                let exists = server.knows(&server.group_auth, &publisher.identity);
-                let access = server.permissions_of(publisher).ok().filter(|_| exists);
+                let access = if server.knows(&server.group_auth, &publisher.identity) {
+                    server.permissions_of(publisher).ok()
+                } else {
+                    None
+                };
                 (Arc::clone(session_ref), access.unwrap_or_default())
             });
             let may_publish = access.may_publish(topic) && access.may_retain(topic);

@@ -245,7 +245,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             let server = find_listener(servers, &self.group, &row.listener)?;
             Some(server.client_login(identity, (*row.client_id).into(), None))
         };
-        let mut not_restored = 0;
+        let mut not_restored: usize = 0;
         for (message, publisher) in messages {
             let is_restored = match publisher.map(login) {
                 // The publisher cannot be authorized.
@@ -255,7 +255,9 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
                     .retained()
                     .restore(&message, publisher.flatten()),
             };
-            not_restored += usize::from(!is_restored);
+            if !is_restored {
+                not_restored += 1;
+            }
         }
         if not_restored > 0 {
             warn!(

@@ -145,7 +145,8 @@ mod tests {
             ops in proptest::collection::vec((any::<bool>(), 0u16..200), 0..600),
         ) {
             let hasher = RandomState::new();
-            let (mut table, mut model) = (CowMap::default(), HashMap::new());
+            let mut table = CowMap::default();
+            let mut model = HashMap::new();
             for (index, (put, key)) in ops.into_iter().enumerate() {
                 let before: Vec<_> = table.iter().map(|(k, v)| (*k, *v)).collect();
                 let snapshot = table.clone();

@@ -349,14 +349,11 @@ impl Cursor {
         let literal = match pattern.find(['+', '#']) {
             None => pattern,
             // `a/#` also matches `a`.
-            Some(at) => {
+            Some(at) if pattern[at..].starts_with('#') => {
                 let literal = &pattern[..at];
-                let is_multi_level = pattern[at..].starts_with('#');
-                literal
-                    .strip_suffix('/')
-                    .filter(|_| is_multi_level)
-                    .unwrap_or(literal)
+                literal.strip_suffix('/').unwrap_or(literal)
             }
+            Some(at) => &pattern[..at],
         };
         Self {
             prefix: TopicName::parse(literal).unwrap_or_default(),

@@ -46,7 +46,9 @@ impl<S: Clone> Trie<S> {
                 None => break node.exact.insert(&hasher, session, subscription),
             }
         };
-        self.filters += usize::from(old.is_none());
+        if old.is_none() {
+            self.filters += 1;
+        }
         old
     }
 
@@ -108,7 +110,11 @@ impl<S: Clone> Trie<S> {
                 Some(slash) => (&tail[..slash], Some(offset + slash + 1)),
                 None => (tail, None),
             };
-            let plus = node.plus.as_deref().filter(|_| wildcards);
+            let plus = if wildcards {
+                node.plus.as_deref()
+            } else {
+                None
+            };
             let child = node.children.get(&self.hasher, level).map(Arc::as_ref);
             current = child.or(plus).map(|node| (node, next));
             stack.extend(child.and(plus).map(|node| (node, next)));

@@ -234,10 +234,13 @@ impl SessionTable {
         let offline = OfflineDeadlines { expires_at, will };
         let next = offline.next_deadline();
         let login = session.login();
-        let slot =
+        let mut slot =
             login.and_then(|login| slots.acquire(login.identity.principal(), usize::MAX, true));
         let mut stripe = self.stripe(&key);
-        let Some(slot) = slot.filter(|_| !stripe.contains_key(&key)) else {
+        if stripe.contains_key(&key) {
+            slot = None;
+        }
+        let Some(slot) = slot else {
             drop(stripe);
             session.end();
             return;
@@ -312,11 +315,10 @@ impl SessionTable {
         } else {
             let now = Instant::now();
             let delay = on_disconnect.will_delay();
-            let will = on_disconnect
-                .will
-                .take()
-                .filter(|_| !on_disconnect.keep_will_stored);
-            if will.is_none() && !on_disconnect.keep_will_stored {
+            let mut will = on_disconnect.will.take();
+            if on_disconnect.keep_will_stored {
+                will = None;
+            } else if will.is_none() {
                 session.persister().save_will(None);
             }
             let offline = OfflineDeadlines {

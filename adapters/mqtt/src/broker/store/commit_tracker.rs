@@ -35,8 +35,10 @@ impl CommitTracker {
 
     /// Returns the highest committed position.
     fn committed(&self) -> u64 {
-        let first_open = self.open.first().filter(|_| !self.is_waived);
-        first_open.map_or(self.last, |open| open - 1)
+        if self.is_waived {
+            return self.last;
+        }
+        self.open.first().map_or(self.last, |open| open - 1)
     }
 
     /// Sets whether all positions count as committed.

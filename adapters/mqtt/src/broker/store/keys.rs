@@ -108,9 +108,12 @@ pub fn session(session: StoredKey) -> Bytes {
 /// Returns the key of the spare copy, if `key` is that of a session or subscription.
 #[must_use]
 pub fn spare_of(key: &[u8]) -> Option<Bytes> {
-    let (&table, rest) = key.split_first().filter(|_| owner_of(key).is_some())?;
+    let (&table, rest) = key.split_first()?;
     let has_spare = table == Table::Session as u8 || table == Table::Filter as u8;
-    has_spare.then(|| Table::Spare.key(&[rest]))
+    if !has_spare || owner_of(key).is_none() {
+        return None;
+    }
+    Some(Table::Spare.key(&[rest]))
 }
 
 /// Returns the key of the row that a key of table `C` is the spare copy of.

@@ -317,7 +317,9 @@ impl StoreScanner<'_> {
                 }
                 continue;
             };
-            if let Some(spare) = spare.filter(|_| !with_spare.contains(&key)) {
+            if let Some(spare) = spare
+                && !with_spare.contains(&key)
+            {
                 self.missing_spares.push((spare, encode_row(&key, &row)));
             }
             session.filters.push(row);
@@ -496,12 +498,15 @@ impl CopyLoader<'_> {
                 }
             }
         };
-        let Some(session) = session.filter(|_| table == Table::Queue) else {
-            self.shared_queues
-                .entry(owner)
-                .or_default()
-                .push((seq, message));
-            return Ok(true);
+        let session = match session {
+            Some(session) if table == Table::Queue => session,
+            Some(_) | None => {
+                self.shared_queues
+                    .entry(owner)
+                    .or_default()
+                    .push((seq, message));
+                return Ok(true);
+            }
         };
         if !in_memory {
             let copy = StoredCopy {

@@ -162,13 +162,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             return;
         }
         // The first period of a connection is longer, and should pass if the last one did.
-        let limit = self.window().min(MAX_LOAD);
-        let limit = limit.div_ceil(1 + usize::from(self.backlog.was_full));
+        let mut limit = self.window().min(MAX_LOAD);
+        if self.backlog.was_full {
+            limit = limit.div_ceil(2);
+        }
         let remaining = self.session.inbox.len();
         let is_overdue = self.session.busy_periods >= MAX_BUSY_PERIODS;
         if self.backlog.load >= limit && (self.granted.is_artemis || !is_overdue) {
             let keeps_up = remaining < limit && !self.stale_filters().is_empty();
-            self.session.busy_periods = self.session.busy_periods.saturating_add(keeps_up.into());
+            if keeps_up {
+                self.session.busy_periods = self.session.busy_periods.saturating_add(1);
+            }
             if !is_overdue && self.session.busy_periods >= MAX_BUSY_PERIODS {
                 warn!("steady traffic keeps a removed filter subscribed, it may have a backlog");
             }

@@ -90,8 +90,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
 
     fn delay_end(&self) -> Option<Instant> {
         let limit = self.delay_limit?;
+        if !self.subscriber.is_idle() {
+            return Some(limit);
+        }
         let last = self.session.retained.last_arrival();
-        let last = last.filter(|_| self.subscriber.is_idle());
         Some(last.map_or(limit, |last| limit.min(last + DELAY_AFTER_SET)))
     }
 

@@ -190,6 +190,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 Some(self.now + PAUSED_POLL_INTERVAL)
             }
         };
+        let report_backpressure_at = if self.is_backpressured {
+            None
+        } else {
+            self.backpressure_at()
+        };
         let candidates = [
             keep_alive,
             self.stall_deadline(),
@@ -199,7 +204,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.retirement.deadline(),
             self.retry_at,
             self.redeliver_at(),
-            self.backpressure_at().filter(|_| !self.is_backpressured),
+            report_backpressure_at,
             self.closing.as_ref().map(|(at, _)| *at),
             self.session.release_interrupted_at,
             self.session.endpoints.requests.next_deadline(),

@@ -124,7 +124,9 @@ impl HeldValuesRow {
         if row.is_some() {
             // A full store can delay the commit. The broker connection must not wait for it.
             let deleted = store.delete(key.clone()).await;
-            row = row.filter(|_| deleted.is_ok());
+            if deleted.is_err() {
+                row = None;
+            }
         }
         let values = row.and_then(|row| record::decode(&key, VERSION, &row).ok());
         (Self { store, key }, values.unwrap_or_default())

@@ -44,7 +44,10 @@ impl AcceptedTopics {
 
     /// Returns whether enough topics are new to store the table again. A crash forgets the rest.
     pub(crate) fn should_store(&self, is_disconnected: bool) -> bool {
-        self.unstored > self.topics.len() / 32 * usize::from(!is_disconnected)
+        if is_disconnected {
+            return self.unstored > 0;
+        }
+        self.unstored > self.topics.len() / 32
     }
 
     /// Returns the topics to store.
@@ -64,7 +67,9 @@ impl AcceptedTopics {
         if self.topics.len() >= MAX_TOPICS {
             self.older = std::mem::take(&mut self.topics);
         }
-        self.unstored += usize::from(self.topics.insert(topic) && !self.older.contains(&topic));
+        if self.topics.insert(topic) && !self.older.contains(&topic) {
+            self.unstored += 1;
+        }
     }
 
     /// Records a denial, and returns whether it may be due to a withdrawn permission.

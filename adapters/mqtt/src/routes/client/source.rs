@@ -288,7 +288,7 @@ impl BrokerRouteSource {
             routed.disposition = routed.disposition.max(disposition);
             return;
         }
-        let tag = incoming.tag.filter(|_| self.defers_acks);
+        let tag = if self.defers_acks { incoming.tag } else { None };
         if tag.is_some() {
             self.overflowed |= self.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
             if self.overflowed {
@@ -858,8 +858,13 @@ impl BrokerSources {
             if source.state != Some(ConnectionState::Connected) {
                 continue;
             }
-            let reason = reason.filter(|_| source.handle.outstanding() == 0).cloned();
-            let state = reason.map_or(ConnectionState::Connected, ConnectionState::Reconnecting);
+            let state = if let Some(reason) = reason
+                && source.handle.outstanding() == 0
+            {
+                ConnectionState::Reconnecting(reason.clone())
+            } else {
+                ConnectionState::Connected
+            };
             source.handle.set_state(state);
         }
     }

@@ -210,10 +210,8 @@ impl SessionIngress {
             if !matched {
                 return first.stats.unrouted_topics.offer(name);
             }
-            if let Some(inputs) = self
-                .inputs
-                .as_mut()
-                .filter(|_| self.routes.has_multi_filter_route)
+            if self.routes.has_multi_filter_route
+                && let Some(inputs) = &mut self.inputs
             {
                 inputs.matches.sort_unstable();
                 inputs.matches.dedup();

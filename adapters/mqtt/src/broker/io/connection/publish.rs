@@ -131,7 +131,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     ) -> PublishVerdict {
         self.handler.sanitize(&mut publish);
         let routes = self.handler.reject_too_large(&publish, serial, self.now);
-        let Some(serial) = serial.filter(|_| routes > 0) else {
+        if routes == 0 {
+            return PublishVerdict::Refused(rejection);
+        }
+        let Some(serial) = serial else {
             return PublishVerdict::Refused(rejection);
         };
         self.acks.queue.expect(serial, routes);

@@ -18,12 +18,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             return Ok(());
         };
         let login = self.client_handle.login();
-        let access = server.permissions_of(&login).ok();
+        let Ok(access) = server.permissions_of(&login) else {
+            return Err(DisconnectRequest::Revoked.into());
+        };
         let methods = &server.config.common.auth;
         let identity = &login.identity;
-        let access =
-            access.filter(|_| identity.has_method_of(methods) && server.knows(methods, identity));
-        let access = access.ok_or(DisconnectRequest::Revoked)?;
+        if !identity.has_method_of(methods) || !server.knows(methods, identity) {
+            return Err(DisconnectRequest::Revoked.into());
+        }
         self.login_watch.set_has_permission(!access.is_empty());
         self.session.waker().wake();
         if access.rate() != self.client_handle.access().rate() {

@@ -57,7 +57,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         // that.
         let mut in_flight = self.outgoing.in_flight.iter();
         let unread = self.is_paused() && in_flight.any(|entry| entry.copy.ticket.is_some());
-        let since = self.progress.unacknowledged_since.filter(|_| unread)?;
+        if !unread {
+            return None;
+        }
+        let since = self.progress.unacknowledged_since?;
         Some(since + self.server.mqtt().write_stall.get().max(STALL_TIMEOUT))
     }
 

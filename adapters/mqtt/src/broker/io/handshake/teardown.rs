@@ -161,7 +161,9 @@ async fn clean_up<I: PublishHandlerFactory>(
     if !close_reason.publish_will {
         policy.will = None;
     }
-    if let Some(secs) = close_reason.expiry_secs.filter(|_| policy.expiry_secs > 0) {
+    if policy.expiry_secs > 0
+        && let Some(secs) = close_reason.expiry_secs
+    {
         policy.expiry_secs = server.session_expiry(secs, &session.key().principal);
     }
     if close_reason.cause == CloseCause::QueueFull {

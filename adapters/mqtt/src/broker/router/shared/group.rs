@@ -291,7 +291,9 @@ impl ShareGroup {
             // A member may have gained space, and found the queue empty, since the offer above.
             self.drain_queue(state);
         }
-        if let Some(idle) = idle.filter(|_| !state.queue.is_empty()) {
+        if let Some(idle) = idle
+            && !state.queue.is_empty()
+        {
             idle.waker().wake();
         }
         let dispatch = if queued {

@@ -112,7 +112,10 @@ impl Subscription {
         let qos = publish.qos.min(self.options.max_qos);
         let outgoing = PublishRef {
             qos,
-            packet_id: PacketId::new(1).filter(|_| qos != QoS::AtMostOnce),
+            packet_id: match qos {
+                QoS::AtMostOnce => None,
+                QoS::AtLeastOnce | QoS::ExactlyOnce => PacketId::new(1),
+            },
             subscription_ids: &self.id.into_iter().collect(),
             message_expiry_secs: message.expires_at().map(|_| 1),
             ..PublishRef::from(publish)

@@ -160,8 +160,14 @@ impl Backlog {
         keep: usize,
         can_spill: impl FnOnce(&MessageCopy) -> bool,
     ) -> Option<MessageCopy> {
-        let oldest = self.back.front().filter(|_| self.back.len() > keep)?;
-        let stored = StoredCopy::from_copy(oldest).filter(|_| can_spill(oldest))?;
+        if self.back.len() <= keep {
+            return None;
+        }
+        let oldest = self.back.front()?;
+        let stored = StoredCopy::from_copy(oldest)?;
+        if !can_spill(oldest) {
+            return None;
+        }
         self.stored.push_back(stored);
         self.back.pop_front()
     }
@@ -172,7 +178,10 @@ impl Backlog {
         can_spill: impl FnOnce(&MessageCopy) -> bool,
     ) -> Option<MessageCopy> {
         let last = self.front.back()?;
-        let stored = StoredCopy::from_copy(last).filter(|_| can_spill(last))?;
+        let stored = StoredCopy::from_copy(last)?;
+        if !can_spill(last) {
+            return None;
+        }
         self.stored.push_front(stored);
         self.front.pop_back()
     }

@@ -24,11 +24,9 @@ impl OutboundQueue {
     ) {
         self.client = ClientState::Offline;
         self.metrics.sessions_offline.add(1);
-        let sent = sent.unwrap_or_else(|| {
-            let first_unsent = copies.get(window).or_else(|| copies.last());
-            first_unsent.map_or(0, |(copy, _)| {
-                copy.seq() + u64::from(copies.len() <= window)
-            })
+        let sent = sent.unwrap_or_else(|| match copies.get(window) {
+            Some((first_unsent, _)) => first_unsent.seq(),
+            None => copies.last().map_or(0, |(last, _)| last.seq() + 1),
         });
         self.next_seq = sent;
         for (entry, pubrec_received) in copies {
@@ -243,17 +241,15 @@ impl OutboundQueue {
             blocked: self.blocked.take(),
         };
         for in_flight in self.unfinished.take() {
-            let shared = in_flight.copy.share.as_ref();
-            let may_reassign = in_flight.copy.qos == QoS::AtLeastOnce;
-            if let Some(group) = shared.filter(|_| !may_reassign) {
+            if let Some(group) = &in_flight.copy.share {
+                if in_flight.copy.qos == QoS::AtLeastOnce {
+                    closed.reassigned.push(in_flight.copy);
+                    continue;
+                }
                 closed.lost.push(Arc::clone(group));
             }
-            if shared.is_some() && may_reassign {
-                closed.reassigned.push(in_flight.copy);
-            } else {
-                self.persister
-                    .delete_copy(&in_flight.copy, in_flight.pubrec_received);
-            }
+            self.persister
+                .delete_copy(&in_flight.copy, in_flight.pubrec_received);
         }
         for entry in self.unsent.take().into_entries() {
             match entry {

@@ -89,22 +89,18 @@ impl OutboundQueue {
             }
             !abandoned
         });
-        let blocked_slot = blocked_slot.filter(|_| self.blocked.len() < self.limits.messages);
-        let reserved = blocked_slot.and_then(|blocked_slot| {
-            Some((blocked_slot, self.reservation.try_reserve(&copy.message)?))
-        });
-        match reserved {
-            Some((blocked_slot, payload_reservation)) => {
-                copy.payload_reservation = payload_reservation;
-                let commit = self.assign_seq(&mut copy);
-                let blocked = blocked_slot.get_or_init(|| BlockedPublish::new(&self.metrics));
-                self.blocked.push_back((copy, blocked.register()));
-                (EnqueueResult::Congested, commit)
-            }
-            None => {
-                self.metrics.queue_dropped(QueueFull::Block).add(1);
-                (reject(copy), JournalToken::COMMITTED)
-            }
+        if let Some(blocked_slot) = blocked_slot
+            && self.blocked.len() < self.limits.messages
+            && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
+        {
+            copy.payload_reservation = payload_reservation;
+            let commit = self.assign_seq(&mut copy);
+            let blocked = blocked_slot.get_or_init(|| BlockedPublish::new(&self.metrics));
+            self.blocked.push_back((copy, blocked.register()));
+            (EnqueueResult::Congested, commit)
+        } else {
+            self.metrics.queue_dropped(QueueFull::Block).add(1);
+            (reject(copy), JournalToken::COMMITTED)
         }
     }
 

@@ -135,9 +135,12 @@ impl RouteInput {
         let mut tag = serial;
         let mut verdict = None;
         if let Some(requester) = requester {
-            verdict = (self.route().ack_on == AckOn::Sent).then_some(PublishVerdict::Accepted);
-            let serial = serial.filter(|_| verdict.is_none());
-            self.requests.insert(self.next_request, (requester, serial));
+            if self.route().ack_on == AckOn::Sent {
+                verdict = Some(PublishVerdict::Accepted);
+                self.requests.insert(self.next_request, (requester, None));
+            } else {
+                self.requests.insert(self.next_request, (requester, serial));
+            }
             tag = Some(self.next_request);
             self.next_request += 1;
         }
@@ -182,7 +185,9 @@ impl RouteInput {
         // A will has no serial, and no client that could send it again.
         envelope.redeliverable = !envelope.at_most_once && serial.is_some();
         envelope.session = Some(Arc::clone(client.session_ref()));
-        self.waiting_qos0 += usize::from(envelope.at_most_once && serial.is_none());
+        if envelope.at_most_once && serial.is_none() {
+            self.waiting_qos0 += 1;
+        }
         let key = client.session().key();
         let client_headers = [
             ("gateway.principal", client.identity().principal().as_str()),
