@@ -31,12 +31,14 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() {
 //! let engine = Engine::new("readings".into(), None);
 //! let ends = engine.prepare(RouteSettings::default());
-//! let (mut source, mut sink) = (ends.source(), ends.sink().unwrap());
+//! let mut source = ends.source();
+//! let mut sink = ends.sink().unwrap();
 //! ends.activate();
 //!
 //! let topic = Topic::new(&WEIDA, "plant.7.temp");
 //! source.push(Some(1), Envelope::new(topic, "21.5".into(), Instant::now()));
-//! let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
+//! let mut acks = Vec::new();
+//! let mut deliveries = Vec::new();
 //! source.acks(&mut acks).await; // Returns when the route has admitted the message.
 //!
 //! sink.recv_many(&mut deliveries, 64).await;

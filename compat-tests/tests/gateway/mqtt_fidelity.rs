@@ -28,7 +28,11 @@ fn topic() -> impl Strategy<Value = TopicName> {
     let name = vec(level, 1..6).prop_map(|levels| levels.join("/"));
     name.prop_filter_map("it is too long, or `#` does not match it", |name| {
         let is_valid = (1..=MAX_TOPIC_BYTES).contains(&name.len()) && !name.starts_with('$');
-        TopicName::parse(&name).ok().filter(|_| is_valid)
+        if is_valid {
+            TopicName::parse(&name).ok()
+        } else {
+            None
+        }
     })
 }
 

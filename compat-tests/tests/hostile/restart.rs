@@ -35,7 +35,8 @@ macro_rules! reconnecting_client {
             ) -> Box<dyn Any + Send> {
                 let hour = Duration::from_secs(3600);
                 let mut reconnect = ReconnectPolicy::default();
-                (reconnect.initial, reconnect.max) = (hour, hour);
+                reconnect.initial = hour;
+                reconnect.max = hour;
                 let config = RuntimeConfig {
                     reconnect,
                     ..RuntimeConfig::default()

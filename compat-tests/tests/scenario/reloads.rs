@@ -555,11 +555,10 @@ publish = ["/in"]
 [admin]
 bind = "127.0.0.1:{admin}"
 "##,
-            match to.starts_with("broker") {
-                true => format!(
-                    "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://{absent}\""
-                ),
-                false => String::new(),
+            if to.starts_with("broker") {
+                format!("[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://{absent}\"")
+            } else {
+                String::new()
             }
         )
     };

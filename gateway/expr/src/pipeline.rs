@@ -215,7 +215,9 @@ impl Pipeline {
         {
             return Ok(Verdict::Filter("`when` is false"));
         }
-        if let Some(split) = split.as_ref().filter(|_| self.may_split(envelope)) {
+        if let Some(split) = split.as_ref()
+            && self.may_split(envelope)
+        {
             let payloads = run
                 .step(&"split", split, split::payloads)?
                 .unwrap_or_default();
@@ -233,7 +235,9 @@ impl Pipeline {
         }
         changes.lacks_ordering_key =
             !run.name_values("ordering_key", ordering_key, &mut changes.name_values)?;
-        if let Some(on_change) = on_change.as_ref().filter(|_| !is_deletion) {
+        if let Some(on_change) = on_change.as_ref()
+            && !is_deletion
+        {
             // Unlike JSON, CBOR can encode every number.
             let encode = |value: &dyn Val| Ok(output::payload(value, true)?.0);
             changes.reported_value = run.step(&"report.on_change", on_change, encode)?;
@@ -252,7 +256,9 @@ impl Pipeline {
             )?;
             changes.headers.push((name, value.flatten()));
         }
-        if let Some(transform) = transform.as_ref().filter(|_| !is_deletion) {
+        if let Some(transform) = transform.as_ref()
+            && !is_deletion
+        {
             changes.payload = run.step(&"transform", transform, |value| self.encode(value))?;
         }
         Ok(Verdict::Forward(changes))
@@ -347,7 +353,9 @@ impl Run<'_, '_> {
             convert(value)
         });
         let is_skipped = self.is_deletion && matches!(result, Err(EvalProblem::Payload { .. }));
-        if let Some(steps) = self.steps.as_mut().filter(|_| !is_skipped) {
+        if let Some(steps) = self.steps.as_mut()
+            && !is_skipped
+        {
             let result = result.as_ref().map(|_| shown.unwrap_or_default());
             steps.push(Step {
                 key: key.to_string(),

@@ -127,9 +127,11 @@ fn count_values(
             .ok_or("it ends inside a value")?;
         bytes = rest;
         *count += 1;
-        let field = message
-            .get_field(number)
-            .filter(|_| wire_type == WireType::LengthDelimited);
+        let field = if wire_type == WireType::LengthDelimited {
+            message.get_field(number)
+        } else {
+            None
+        };
         match field.map(|field| field.kind()) {
             Some(Kind::Message(inner)) => count_values(&inner, content, depth + 1, count)?,
             Some(Kind::String | Kind::Bytes) | None => {}
@@ -214,7 +216,9 @@ fn write_message(
         .downcast_ref::<CelTimestamp>()
         .map(|time| *time.inner());
     let time = time.or_else(|| DateTime::parse_from_rfc3339(text?.inner()).ok());
-    if let Some(time) = time.filter(|_| name == TIMESTAMP) {
+    if let Some(time) = time
+        && name == TIMESTAMP
+    {
         let nanos = time.timestamp_subsec_nanos().cast_signed();
         for (number, value) in [(1, Value::I64(time.timestamp())), (2, Value::I32(nanos))] {
             let set = message.try_set_field_by_number(number, value);

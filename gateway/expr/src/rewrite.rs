@@ -113,7 +113,8 @@ impl<'a> Rewriter<'a> {
             // The position of a call is its parenthesis. Point at the name instead.
             let before = text[..start]
                 .trim_end_matches(|char: char| char.is_ascii_alphanumeric() || char == '_');
-            (start, end) = (before.len(), start);
+            end = start;
+            start = before.len();
         }
         CompileError {
             span: start..end,

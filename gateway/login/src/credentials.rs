@@ -152,9 +152,11 @@ impl Credentials {
             return self.verify_token(sources, login).await;
         }
         let has = |method| login.methods.contains(&method);
-        let hash = sources
-            .hash(login.user)
-            .filter(|_| has(AuthMethod::Password));
+        let hash = if has(AuthMethod::Password) {
+            sources.hash(login.user)
+        } else {
+            None
+        };
         if let Some(callout) = &sources.callout
             && has(AuthMethod::Http)
             && hash.is_none()

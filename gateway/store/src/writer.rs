@@ -298,7 +298,10 @@ impl Writer {
 
     pub(crate) fn sync_log(&mut self) -> Result<(), Error> {
         self.check()?;
-        let Some(active) = self.active.as_ref().filter(|_| !self.log_is_synced) else {
+        if self.log_is_synced {
+            return Ok(());
+        }
+        let Some(active) = &self.active else {
             return Ok(());
         };
         self.synced(active.file.sync())?;
@@ -324,7 +327,9 @@ impl Writer {
     }
 
     pub(crate) fn sync_head(&mut self) {
-        if let Some(head) = self.head.as_ref().filter(|_| !self.head_is_synced) {
+        if let Some(head) = self.head.as_ref()
+            && !self.head_is_synced
+        {
             self.head_is_synced = head.sync().is_ok();
         }
     }

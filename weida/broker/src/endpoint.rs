@@ -65,9 +65,16 @@ impl Subscriber {
         };
         // A subscription has one consumer, and so has a gateway's key at a queue.
         let is_exclusive = queue.has_subscriptions || self.consumer.has_capability();
-        let instance = credit.instance.as_deref().filter(|_| !is_exclusive);
-        let peer = self.consumer.peer().and_then(|peer| peer.key());
-        let peer = peer.filter(|_| is_exclusive || instance.is_some());
+        let instance = if is_exclusive {
+            None
+        } else {
+            credit.instance.as_deref()
+        };
+        let peer = if is_exclusive || instance.is_some() {
+            self.consumer.peer().and_then(|peer| peer.key())
+        } else {
+            None
+        };
         let takeover = queue.update(|state, _| {
             let takeover =
                 peer.and_then(|peer| state.identify(key, (peer, instance), credit.is_standby));

@@ -140,9 +140,10 @@ fn parse_hex<const N: usize>(digits: &[u8]) -> Result<[u8; N], TraceError> {
     let mut bytes = [0; N];
     for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
         let digit = |index: usize| {
-            hex_digit(pair[index])
-                .filter(|_| !pair[index].is_ascii_uppercase())
-                .ok_or(TraceError::NotHex)
+            if pair[index].is_ascii_uppercase() {
+                return Err(TraceError::NotHex);
+            }
+            hex_digit(pair[index]).ok_or(TraceError::NotHex)
         };
         *byte = digit(0)? << 4 | digit(1)?;
     }

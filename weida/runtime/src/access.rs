@@ -193,9 +193,10 @@ impl AcceptedConnection {
 
     pub(crate) fn max_subscriptions(&self) -> usize {
         let max = self.0.binding.limits.max_subscriptions;
-        match self.0.state.lock().is_permitted {
-            true => max,
-            false => max.min(RESTRICTED_SUBSCRIPTIONS),
+        if self.0.state.lock().is_permitted {
+            max
+        } else {
+            max.min(RESTRICTED_SUBSCRIPTIONS)
         }
     }
 

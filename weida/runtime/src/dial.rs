@@ -169,7 +169,11 @@ impl Connector {
         })
         .await?;
         // A key in the address does not depend on the trust.
-        let trust = TrustCheck::for_server(&client_tls.trust, name).filter(|_| peer.is_none());
+        let trust = if peer.is_none() {
+            TrustCheck::for_server(&client_tls.trust, name)
+        } else {
+            None
+        };
         self.exchange_hello(connection, &crypto, trust).await
     }
 

@@ -152,10 +152,12 @@ impl AnyAdapter {
             .filter(|instance| instance.adapter == *self);
         let adapter_instances: Vec<&AnyInstance> = adapter_instances.collect();
         let ends: Vec<_> = ends.iter().filter(|end| end.end.adapter == *self).collect();
-        let groups = match self.shared {
-            true if adapter_instances.is_empty() && ends.is_empty() => Vec::new(),
-            true => vec![&adapter_instances[..]],
-            false => adapter_instances.chunks(1).collect(),
+        let groups = if !self.shared {
+            adapter_instances.chunks(1).collect()
+        } else if adapter_instances.is_empty() && ends.is_empty() {
+            Vec::new()
+        } else {
+            vec![&adapter_instances[..]]
         };
         let typed = self.0.2.specs(&groups, &ends, acl, settings, out);
         let specs = groups.iter().zip(typed).map(|(group, typed)| AnySpec {

@@ -268,8 +268,11 @@ impl Connections {
         let is_preferred = |entry: &&Entry| entry.address == self.preferred_address;
         let entry = self.open().find(is_preferred);
         if let Some(entry) = entry.or_else(|| self.open().next()) {
-            let address = entry.address.as_ref().filter(|_| entry.has_alternatives);
-            self.preferred_address = address.cloned();
+            self.preferred_address = if entry.has_alternatives {
+                entry.address.clone()
+            } else {
+                None
+            };
         }
     }
 

@@ -88,7 +88,11 @@ fn type_help(key: &str, invalid: &InvalidNode, schema: &Json, guess: Option<&str
              `{key} = [{{ ... }}]`"
         );
     }
-    let converted = convert(&invalid.value, schema).filter(|_| !invalid.is_item && !is_secret(key));
+    let converted = if invalid.is_item || is_secret(key) {
+        None
+    } else {
+        convert(&invalid.value, schema)
+    };
     let keys = Vec::from_iter(schema::properties(schema).map(|(key, _)| key.as_str()));
     let may_be_empty = schema["type"] == "object" && schema["required"][0].is_null();
     let help = match (converted, guess, &invalid.value) {
@@ -146,8 +150,11 @@ fn convert(value: &Value, schema: &Json) -> Option<String> {
 
 fn variant_help(text: &str, variants: &[&str]) -> String {
     let completes = |variant: &&str| text.len() >= 3 && variant.starts_with(text);
-    let mut longer = variants.iter().copied().filter(completes);
-    let completion = longer.next().filter(|_| longer.next().is_none());
+    let longer: Vec<_> = variants.iter().copied().filter(completes).collect();
+    let completion = match longer[..] {
+        [only] => Some(only),
+        _ => None,
+    };
     let quoted = Vec::from_iter(variants.iter().map(|variant| format!("{variant:?}")));
     let choices = format!("use one of {}", quoted.join(", "));
     match completion.or_else(|| nearest(text, variants.iter().copied())) {
@@ -188,7 +195,13 @@ pub(super) fn misplaced(
     let section = &*section.kind;
     let is_end = |table: &str| table.starts_with("route.");
     // The protocol of one end of a route does not constrain the other end.
-    let protocol_at = |target: &str| protocol.filter(|_| !is_end(section) || !is_end(target));
+    let protocol_at = |target: &str| {
+        if is_end(section) && is_end(target) {
+            None
+        } else {
+            protocol
+        }
+    };
     let matching = || known.iter().filter(|known| known.key == key);
     let elsewhere = || matching().filter(|known| known.table != table);
     let mut targets =

@@ -145,7 +145,11 @@ pub(super) struct NodeDeserializer<'a> {
 impl<'a> NodeDeserializer<'a> {
     /// Returns the text of an environment override, which is converted to the requested type.
     fn override_text(self) -> Option<&'a str> {
-        self.node.text().filter(|_| self.node.origin.is_env())
+        if self.node.origin.is_env() {
+            self.node.text()
+        } else {
+            None
+        }
     }
 
     fn text(self) -> Result<&'a str, Error> {

@@ -185,7 +185,7 @@ impl Diagnostic {
             path: at.path.clone(),
             message: mask_urls(&message),
             help,
-            excerpt: excerpt.filter(|_| !at.hidden),
+            excerpt: if at.hidden { None } else { excerpt },
             order: at.origin.order(),
         }
     }

@@ -18,7 +18,8 @@
 //!     prefetch: Count<1, 1000>,
 //! }
 //!
-//! let (path, mut out) = ("gateway.toml".as_ref(), Diagnostics::default());
+//! let path = "gateway.toml".as_ref();
+//! let mut out = Diagnostics::default();
 //! let mut document = Document::new(path);
 //! document.add_file(path, b"prefetch = 0", &mut out);
 //! let consumer: Consumer = document.root().parse(&mut out).unwrap();
@@ -82,7 +83,9 @@ impl<T> Config for T where
 ///
 /// ```
 /// # use weida_bridge::config::{Diagnostics, Section};
-/// # let (mut diagnostics, section, max) = (Diagnostics::default(), Section::default(), 2);
+/// # let mut diagnostics = Diagnostics::default();
+/// # let section = Section::default();
+/// # let max = 2;
 /// # let out = &mut diagnostics;
 /// weida_bridge::report!(out, error "E007" at section.value("qos"),
 ///     "the broker supports at most QoS {max}"; help: "write `qos = {max}`");

@@ -135,8 +135,11 @@ impl Section {
         while let Some(table) = tables.pop() {
             for entry in &table.entries {
                 tables.extend(entry.node.table().map(|table| &**table));
-                let path = entry.node.text().filter(|_| entry.key.ends_with("_file"));
-                files.extend(path.map(|path| self.context.resolve(path.as_ref())));
+                if entry.key.ends_with("_file")
+                    && let Some(path) = entry.node.text()
+                {
+                    files.push(self.context.resolve(path.as_ref()));
+                }
             }
         }
         files

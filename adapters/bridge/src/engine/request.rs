@@ -50,7 +50,11 @@ pub(super) fn service(
     settings: RequestSettings,
 ) -> RequestService {
     let engine = engine.clone();
-    let attempt_timeout = settings.attempt_timeout.filter(|_| settings.idempotent);
+    let attempt_timeout = if settings.idempotent {
+        settings.attempt_timeout
+    } else {
+        None
+    };
     let attempts = ServiceBuilder::new()
         .concurrency_limit(route.max_in_flight.max(1))
         .retry(RetryPolicy {

@@ -144,11 +144,9 @@ impl Route {
 
 fn route_with_capacity_two(overflow: Overflow) -> Route {
     Route::new(|settings| {
-        (
-            settings.buffer_messages,
-            settings.max_in_flight,
-            settings.overflow,
-        ) = (1, 1, overflow)
+        settings.buffer_messages = 1;
+        settings.max_in_flight = 1;
+        settings.overflow = overflow;
     })
 }
 
@@ -334,7 +332,8 @@ async fn full_dead_letter_store_blocks_the_route_or_refuses_the_message() {
 #[tokio::test(start_paused = true)]
 async fn stopped_route_retries_its_message_first_when_resumed() {
     let mut route = Route::new(|settings| {
-        (settings.dead_letter, settings.ordering) = (DeadLetterTarget::Stop, Ordering::Total)
+        settings.dead_letter = DeadLetterTarget::Stop;
+        settings.ordering = Ordering::Total;
     });
     route.send("a", 1..=2);
     assert_eq!(
@@ -355,11 +354,9 @@ async fn stopped_route_retries_its_message_first_when_resumed() {
 #[tokio::test(start_paused = true)]
 async fn route_that_halts_on_failure_never_evicts_messages_without_a_subscriber() {
     let mut route = Route::new(|settings| {
-        (
-            settings.buffer_messages,
-            settings.max_in_flight,
-            settings.can_spool,
-        ) = (1, 1, false);
+        settings.buffer_messages = 1;
+        settings.max_in_flight = 1;
+        settings.can_spool = false;
         settings.dead_letter = DeadLetterTarget::Stop;
     });
     route.sink.set_has_consumers(true);

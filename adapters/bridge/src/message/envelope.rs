@@ -316,8 +316,10 @@ impl Via {
         for item in text.split(',').map(|item| item.trim_matches(' ')) {
             let digits =
                 item.len() == 16 && item.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-            let id = u64::from_str_radix(item, 16).ok().filter(|_| digits);
-            let id = id.ok_or(ViaError::Malformed)?;
+            if !digits {
+                return Err(ViaError::Malformed);
+            }
+            let id = u64::from_str_radix(item, 16).map_err(|_| ViaError::Malformed)?;
             if via.len() <= limits::MAX_VIA {
                 via.0.push(id.to_be_bytes().into());
             }

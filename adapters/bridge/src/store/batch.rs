@@ -76,10 +76,12 @@ impl Batch {
     /// Returns the size limit that applies to this batch in a store of `max_bytes`.
     #[must_use]
     pub const fn size_limit(&self, max_bytes: u64) -> u64 {
-        match self.may_use_reserve {
-            _ if self.ignores_size_limit => u64::MAX,
-            true => max_bytes.saturating_add(max_bytes / 16),
-            false => max_bytes,
+        if self.ignores_size_limit {
+            u64::MAX
+        } else if self.may_use_reserve {
+            max_bytes.saturating_add(max_bytes / 16)
+        } else {
+            max_bytes
         }
     }
 

@@ -320,11 +320,9 @@ impl SocketCore {
             return;
         };
         pipe.conn = None;
-        (
-            pipe.writer_idle,
-            pipe.direct_write_active,
-            pipe.wake_after_direct_write,
-        ) = (false, false, false);
+        pipe.writer_idle = false;
+        pipe.direct_write_active = false;
+        pipe.wake_after_direct_write = false;
         let partly_written = matches!(pipe.control.front(), Some(Control::Remainder(_)));
         pipe.control.clear();
         pipe.close_action = None;

@@ -50,7 +50,11 @@ impl SocketCore {
         let pipe = self.pipes.get_mut(&id)?;
         let idle = pipe.writer_idle && pipe.close_action.is_none() && pipe.control.is_empty();
         let is_small = pipe.out.len() == 1 && pipe.out_payload_bytes <= MAX_DIRECT_WRITE_BYTES;
-        let conn = pipe.conn.as_ref().filter(|_| idle && is_small);
+        let conn = if idle && is_small {
+            pipe.conn.as_ref()
+        } else {
+            None
+        };
         let target = conn.and_then(|conn| {
             Some((
                 conn.connection(),

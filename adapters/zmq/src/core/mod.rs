@@ -253,7 +253,11 @@ impl SocketCore {
     /// Returns the error for a call that would otherwise wait forever for a peer.
     pub(crate) fn refusal(&self) -> Option<Error> {
         let is_permanent = self.connected == 0 && !self.reconnects_externally;
-        self.refused.as_ref().filter(|_| is_permanent).cloned()
+        if is_permanent {
+            self.refused.clone()
+        } else {
+            None
+        }
     }
 
     /// Returns whether the peer's connection is closing or closed.

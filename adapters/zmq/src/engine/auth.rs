@@ -159,7 +159,11 @@ fn hold_down_reason(
     remote: Option<SocketAddr>,
 ) -> Option<String> {
     let hold_down = shared.options.refuse_hold_down?;
-    let remote = remote.filter(|_| shared.options.refuse_hold_down_by_ip);
+    let remote = if shared.options.refuse_hold_down_by_ip {
+        remote
+    } else {
+        None
+    };
     let origin = PeerOrigin::new(key, user, remote)?;
     shared
         .core

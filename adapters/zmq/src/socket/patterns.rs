@@ -46,7 +46,8 @@ socket! {
     ///     push.send(worker).await?;
     ///     // The dropped socket lingers until its message is sent.
     /// }
-    /// let (first, second) = (pull.recv().await?, pull.recv().await?);
+    /// let first = pull.recv().await?;
+    /// let second = pull.recv().await?;
     /// assert_ne!(first, second);
     /// # Ok(())
     /// # }

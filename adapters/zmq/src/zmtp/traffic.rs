@@ -440,7 +440,8 @@ mod tests {
                 let limits = MessageLimits { max_message_bytes, max_frames: 2 };
                 let mut decoder = TrafficDecoder::new(limits, None);
                 decoder.truncate_oversized = truncates;
-                let (mut buffer, mut batch) = (BytesMut::new(), VecDeque::new());
+                let mut buffer = BytesMut::new();
+                let mut batch = VecDeque::new();
                 for chunk in wire.chunks(read_bytes) {
                     buffer.extend_from_slice(chunk);
                     loop {

@@ -49,7 +49,8 @@ fn sequences_are_one_frame_per_element() {
 proptest! {
     #[test]
     fn message_behaves_like_a_deque(steps in prop::collection::vec((0..9, 0..4_usize), 0..40)) {
-        let (mut message, mut model) = (Message::new(), VecDeque::<Bytes>::new());
+        let mut message = Message::new();
+        let mut model = VecDeque::<Bytes>::new();
         for (number, (operation, index)) in steps.into_iter().enumerate() {
             let frame = Bytes::from(number.to_string());
             let at = index.min(model.len());

@@ -106,8 +106,10 @@ pub(super) fn token(word: &str) -> Result<String, Violation> {
 /// Parses a decimal number of at most nine digits.
 pub(super) fn number(word: &str) -> Result<usize, Violation> {
     let digits = word.len() <= 9 && word.bytes().all(|byte| byte.is_ascii_digit());
-    let number = word.parse().ok().filter(|_| digits);
-    number.ok_or(Violation::Arguments)
+    if !digits {
+        return Err(Violation::Arguments);
+    }
+    word.parse().map_err(|_| Violation::Arguments)
 }
 
 /// The header length and total length of the body that follows a control line.

@@ -174,7 +174,8 @@ async fn accept_loop(listener: TcpListener, shared: Arc<RelayState>) {
                 }
                 // Clone the tokens before spawning, so that a `cut` right after the connect affects
                 // this connection.
-                let (cut, half_open) = (current(&shared.cut), current(&shared.half_open));
+                let cut = current(&shared.cut);
+                let half_open = current(&shared.half_open);
                 connections.spawn(relay_connection(client, Arc::clone(&shared), number, cut, half_open));
             }
         }

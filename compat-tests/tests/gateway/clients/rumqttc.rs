@@ -168,8 +168,10 @@ macro_rules! peer {
             async fn publish(&mut self, id: &str, message: &Message) {
                 use $library::{Event, Incoming};
                 let client = self.client(id);
-                let (qos, retain) = ($client::qos(message.qos), message.retain);
-                let (topic, payload) = (message.topic.clone(), message.payload.clone());
+                let qos = $client::qos(message.qos);
+                let retain = message.retain;
+                let topic = message.topic.clone();
+                let payload = message.payload.clone();
                 let result = client.requests.publish(topic, qos, retain, payload).await;
                 result.unwrap();
                 let done = client.wait_for(|event| {

@@ -191,7 +191,9 @@ impl Cluster {
                 world.cut_until[index] = until;
             }
             fault => {
-                if let Some(gateway) = self.gateways.get(&index).filter(|_| fault == 5) {
+                if let Some(gateway) = self.gateways.get(&index)
+                    && fault == 5
+                {
                     gateway.leave.cancel();
                     sleep(Duration::from_millis(rng.random_range(0..2000))).await;
                 }

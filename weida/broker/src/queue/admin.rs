@@ -60,7 +60,10 @@ impl<C: Codec> Queue<C> {
         let mut state = self.state.lock();
         let now = Instant::now();
         // While the queue is loading, the positions must not move.
-        let ids = state.group_ids().into_iter().filter(|_| self.is_loaded());
+        if !self.is_loaded() {
+            return Vec::new();
+        }
+        let ids = state.group_ids().into_iter();
         ids.filter_map(|id| state.describe(id, now)).collect()
     }
 
@@ -82,7 +85,10 @@ impl<C: Codec> Queue<C> {
     /// Deletes the subscription at `path`, disconnects its consumer, and returns the number of its
     /// messages. Returns `None` if there is no such subscription.
     pub fn delete_subscription(&self, path: &str) -> Option<usize> {
-        let id = self.subscription_at(path).filter(|_| self.is_loaded())?;
+        if !self.is_loaded() {
+            return None;
+        }
+        let id = self.subscription_at(path)?;
         let messages = self.update(|state, _| state.delete(id));
         self.subscriptions.send_replace(());
         messages

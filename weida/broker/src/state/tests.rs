@@ -457,10 +457,8 @@ fn interrupted_delivery_is_a_redelivery_but_never_poison() {
 #[test]
 fn drop_policy_does_not_wait_for_an_active_consumer() {
     let mut queue = Fixture::new(true);
-    (
-        queue.state.limits.max_messages,
-        queue.state.limits.drop_oldest,
-    ) = (1, true);
+    queue.state.limits.max_messages = 1;
+    queue.state.limits.drop_oldest = true;
     let [busy, other] = [1, 2].map(|owner| queue.register(owner, "site", ""));
     queue.attach(busy, 1, "", 0);
     queue.send("a", 1);

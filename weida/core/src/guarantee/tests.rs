@@ -297,10 +297,10 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
                             Durability::Written
                         }
                     }),
-                    replicas: Some(replicas).filter(|_| ack == 4),
+                    replicas: (ack == 4).then_some(replicas),
                     ordering: OrderingMode::from_wire(ordering).unwrap(),
                     deduplication,
-                    dedup_window_ms: Some(window).filter(|_| dedup == 1),
+                    dedup_window_ms: (dedup == 1).then_some(window),
                     backpressure: Backpressure::from_wire(backpressure).unwrap(),
                     producer_naming: ProducerNaming::Fingerprint,
                     control_isolated: isolated,

@@ -167,10 +167,10 @@ fn any_set() -> impl Strategy<Value = GuaranteeSet> {
                     durability: durable
                         .filter(|_| matches!(ack, 3 | 4))
                         .map(|flushed| Durability::from_wire(flushed.into()).unwrap()),
-                    replicas: Some(replicas).filter(|_| ack == 4),
+                    replicas: (ack == 4).then_some(replicas),
                     ordering: OrderingMode::from_wire(ordering).unwrap(),
                     deduplication: Deduplication::from_wire(dedup).unwrap(),
-                    dedup_window_ms: Some(window).filter(|_| dedup == 1),
+                    dedup_window_ms: (dedup == 1).then_some(window),
                     backpressure: Backpressure::from_wire(backpressure).unwrap(),
                     ..GuaranteeSet::CORE
                 }
@@ -366,8 +366,10 @@ proptest! {
         let make_compatible = |hello: Hello| Hello {
             versions: vec![0], required_capabilities: vec![], ..hello
         };
-        let (a, b) = (make_compatible(a), make_compatible(b));
-        let (forward, reverse) = (negotiate(&a, &b), negotiate(&b, &a));
+        let a = make_compatible(a);
+        let b = make_compatible(b);
+        let forward = negotiate(&a, &b);
+        let reverse = negotiate(&b, &a);
         prop_assert_eq!(forward.is_ok(), reverse.is_ok());
         if let (Ok(forward), Ok(reverse)) = (forward, reverse) {
             prop_assert_eq!(forward.guarantees, reverse.guarantees);

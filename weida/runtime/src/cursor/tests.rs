@@ -112,7 +112,9 @@ proptest! {
             }
         }
         let mut bytes = Bytes::from(encoded(&records));
-        let (mut set, mut partial, mut changed) = (CursorSet::default(), Vec::new(), false);
+        let mut set = CursorSet::default();
+        let mut partial = Vec::new();
+        let mut changed = false;
         for len in cuts {
             let chunk = bytes.split_to(len.min(bytes.len()));
             apply(&chunk, &mut partial, &levels, &mut set, &mut changed).unwrap();

@@ -45,7 +45,9 @@ pub(super) fn handle_data(
             position,
         });
     if let Some(code) = denial {
-        if let Some(numbered) = numbered.filter(|_| reply.is_none()) {
+        if let Some(numbered) = numbered
+            && reply.is_none()
+        {
             numbered.skip(connection);
         }
         match reply {

@@ -100,7 +100,10 @@ impl IncomingTransfer {
     /// their own reporter.
     pub fn reporter(&self) -> Option<Reporter> {
         let meta = &self.meta;
-        let id = meta.report_id.filter(|_| !meta.report.is_empty())?;
+        if meta.report.is_empty() {
+            return None;
+        }
+        let id = meta.report_id?;
         Some(Reporter::new(
             &self.connection,
             id,

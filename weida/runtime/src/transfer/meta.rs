@@ -128,7 +128,11 @@ impl TransferMeta {
 
     /// Returns the `tracestate` if there is a trace context.
     pub(crate) fn tracestate(&self) -> Option<&str> {
-        self.tracestate.as_deref().filter(|_| self.trace.is_some())
+        if self.trace.is_some() {
+            self.tracestate.as_deref()
+        } else {
+            None
+        }
     }
 
     /// Encodes the frame head (preamble and header) for a transfer or request to `path`.

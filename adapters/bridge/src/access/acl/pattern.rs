@@ -100,7 +100,10 @@ impl<P: Pattern> AclPattern<P> {
 
     fn exact(text: &str, client: &AclClient<'_>, choice: &Choice<'_>) -> Option<P> {
         let text = expand(text, client, choice, P::is_literal);
-        P::parse(&text).ok().filter(|_| !text.contains(UNKNOWN))
+        if text.contains(UNKNOWN) {
+            return None;
+        }
+        P::parse(&text).ok()
     }
 
     /// Returns the patterns to deny. A variable without a usable value matches any value, and the

@@ -184,7 +184,7 @@ impl<P: Pattern> Permissions<P> {
         // A path's first `/` is not a level, and many servers ignore its case.
         let is_path = route.topic.syntax().is_http_path();
         let matches = |pattern: &P, name: &str| {
-            let topic = name.get(1..).filter(|_| is_path);
+            let topic = if is_path { name.get(1..) } else { None };
             matches(pattern, name)
                 || topic.is_some_and(|topic| {
                     let folded = pattern.to_lowercase();

@@ -261,7 +261,11 @@ impl State {
                 self.unpermitted.oldest(address)
             } else {
                 let is_full = self.unpermitted.all.len() >= MAX_UNPERMITTED;
-                self.unpermitted.victim().filter(|_| is_full)
+                if is_full {
+                    self.unpermitted.victim()
+                } else {
+                    None
+                }
             };
             if let Some(victim) = victim {
                 self.evict(victim);

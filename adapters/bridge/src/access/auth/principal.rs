@@ -106,7 +106,11 @@ impl FromStr for PrincipalPattern {
         let (class, name) = text.split_once(':').unwrap_or((text, ""));
         // `*` is also a character of Z85.
         let is_whole_key = class == "curve-key" && name.len() == Z85_LEN;
-        let prefix = name.strip_suffix('*').filter(|_| !is_whole_key);
+        let prefix = if is_whole_key {
+            None
+        } else {
+            name.strip_suffix('*')
+        };
         let stem = prefix.unwrap_or(name);
         let is_prefix = prefix.is_some();
         let has_len = |len| {

@@ -74,9 +74,11 @@ impl WrittenNames {
         let syntax = route.topic.syntax().unbounded();
         let separator = syntax.separator();
         let topics = |filter: &String| {
-            let mapped = route.source_syntax.filter_to(&syntax, filter).ok();
-            let mapped = mapped.filter(|_| route.topic_mapping == TopicMapping::default());
-            let levels = syntax.split(mapped.as_deref()?).map(|level| {
+            if route.topic_mapping != TopicMapping::default() {
+                return None;
+            }
+            let mapped = route.source_syntax.filter_to(&syntax, filter).ok()?;
+            let levels = syntax.split(&mapped).map(|level| {
                 if syntax.wildcards().contains(&Some(level)) {
                     "\0"
                 } else {

@@ -435,7 +435,9 @@ impl RouteCore {
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let wait = wait.filter(|(cause, _)| *cause != WaitCause::ConnectionLost || losses > 1);
-        if let Some((cause, reason)) = wait.filter(|_| starts_wait) {
+        if let Some((cause, reason)) = wait
+            && starts_wait
+        {
             let earliest = if cause == WaitCause::Uncertain {
                 self.evidence.schedule_retry(now)
             } else {

@@ -55,7 +55,11 @@ impl RouteCore {
                 self.finish(index, outcome, now);
                 continue;
             }
-            let dedup = self.dedup.as_ref().filter(|_| !entry.has_overtaken);
+            let dedup = if entry.has_overtaken {
+                None
+            } else {
+                self.dedup.as_ref()
+            };
             let dedup_id = dedup.and_then(|dedup| dedup.id(&entry.envelope));
             if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
                 if dedup.is_delivered(id, now) {

@@ -100,7 +100,10 @@ impl RouteCore {
 
     /// Returns whether a key is waiting and may be blocking the messages of other keys.
     fn may_block_others(&self, key: &KeyState, now: Instant) -> bool {
-        let Some(wait) = key.wait.as_ref().filter(|_| self.is_connected()) else {
+        if !self.is_connected() {
+            return false;
+        }
+        let Some(wait) = &key.wait else {
             return false;
         };
         let has_waited = |delay| wait.since + delay <= now;

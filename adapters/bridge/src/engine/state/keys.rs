@@ -245,13 +245,25 @@ impl RouteCore {
             state.evidence = None;
         }
 
-        let sendable = first.filter(|_| backoff.is_none() || probe_in_memory.is_some());
-        let sendable = sendable.filter(|_| !is_blocked);
+        let is_backing_off = backoff.is_some() && probe_in_memory.is_none();
+        let sendable = if is_backing_off || is_blocked {
+            None
+        } else {
+            first
+        };
         reindex(runnable, key, &mut state.runnable, sendable);
-        let needed = first_skipped.filter(|_| first.is_none() || can_refill);
+        let needed = if first.is_none() || can_refill {
+            first_skipped
+        } else {
+            None
+        };
         let needed = needed.or(probe_on_disk);
         reindex(needs_refill, key, &mut state.needs_refill, needed);
-        let timer = backoff.or(state.serial_until).filter(|_| !is_unused);
+        let timer = if is_unused {
+            None
+        } else {
+            backoff.or(state.serial_until)
+        };
         reindex(timers, key, &mut state.timer, timer);
         if is_unused {
             states.remove(&key);

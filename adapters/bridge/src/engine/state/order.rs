@@ -111,8 +111,10 @@ impl RouteCore {
             return;
         }
         let deferred_at = |entry: &Entry| {
-            let accepted = entry.accepted.as_ref().filter(|_| entry.order.is_linked);
-            accepted.map(|accepted| accepted.at)
+            if !entry.order.is_linked {
+                return None;
+            }
+            entry.accepted.as_ref().map(|accepted| accepted.at)
         };
         for mut index in self.select(|entry| deferred_at(entry).is_some()) {
             match self.entries.get(index).and_then(deferred_at) {

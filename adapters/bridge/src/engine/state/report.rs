@@ -94,7 +94,7 @@ impl RouteCore {
             state.due = arrival + wait;
             self.hold(topic, index, now + wait, now);
         } else {
-            state.value = sample.value.filter(|_| !is_early);
+            state.value = if is_early { None } else { sample.value };
             if !sample.is_forced {
                 state.due = arrival + settings.interval;
             }

@@ -245,7 +245,9 @@ impl RouteCore {
                 return Some(StoreRequest::Append(rows));
             }
         }
-        if let Some(rows) = self.next_read().filter(|_| may_use) {
+        if let Some(rows) = self.next_read()
+            && may_use
+        {
             self.spool.reading = Reading::Busy(rows.clone());
             return Some(StoreRequest::Read(rows));
         }
@@ -479,7 +481,11 @@ impl RouteCore {
         let mut owner = None;
         match requested {
             Rows::Range(range, limit) => {
-                let last = rows.last().filter(|_| rows.len() >= *limit);
+                let last = if rows.len() >= *limit {
+                    rows.last()
+                } else {
+                    None
+                };
                 self.spool.cursor = last.map_or(range.end, |row| row.seq + 1);
             }
             Rows::List(seqs) => {

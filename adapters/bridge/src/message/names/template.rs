@@ -692,11 +692,10 @@ impl Parser<'_> {
                 None => {
                     let plain =
                         word.bytes().all(|byte| byte.is_ascii_digit()) && !word.starts_with('0');
-                    let index = word
-                        .parse::<usize>()
-                        .ok()
-                        .filter(|_| plain)
-                        .ok_or_else(unknown)?;
+                    if !plain {
+                        return Err(unknown());
+                    }
+                    let index = word.parse::<usize>().map_err(|_| unknown())?;
                     RawPart::Value(Part::Capture(index))
                 }
             },

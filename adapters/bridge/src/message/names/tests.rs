@@ -393,7 +393,8 @@ proptest! {
         (from, to) in (0..SYNTAXES.len(), 0..SYNTAXES.len()),
         parts in prop::collection::vec(tricky_text('.'), 1..5),
     ) {
-        let (source, target) = (SYNTAXES[from].unbounded(), SYNTAXES[to].unbounded());
+        let source = SYNTAXES[from].unbounded();
+        let target = SYNTAXES[to].unbounded();
         let name = parts.iter().map(|part| source.encoded(part)).collect::<Vec<_>>()
             .join(&source.separator().to_string());
         if let Ok(mapped) = source.name_to(&target, &name) {
@@ -415,7 +416,8 @@ proptest! {
         name in prop::collection::vec("[ab*]{0,2}", 1..5),
         name_follows_filter in any::<bool>(),
     ) {
-        let (source, target) = (SYNTAXES[from].unbounded(), SYNTAXES[to].unbounded());
+        let source = SYNTAXES[from].unbounded();
+        let target = SYNTAXES[to].unbounded();
         let (Some(one), Some(rest)) = (source.single_level, source.multi_level) else {
             return Ok(());
         };

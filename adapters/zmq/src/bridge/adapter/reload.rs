@@ -215,7 +215,11 @@ impl PreparedReload for ReplaceRoutes {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
         let sources = std::mem::take(&mut self.sources);
         self.socket_context.attach_routes(sources, &self.outputs);
-        let source = self.source.as_ref().filter(|_| self.is_pipeline);
+        let source = if self.is_pipeline {
+            self.source.as_ref()
+        } else {
+            None
+        };
         let next_source = source.map(|(next_source, _)| Arc::clone(next_source));
         Box::pin(async move {
             // Stop reading until `commit`. During the reload, both the old and the new route may be

@@ -86,10 +86,12 @@ pub(super) fn source_caps<R: SocketRole>(
         redelivers: Support::No(NO_ACKS),
         backpressure: !pattern.has_topics(),
         is_queue: !pattern.has_topics(),
-        rejections: match pattern.has_topics() {
-            true => Rejections::Lost,
-            false if cx.scope.is_request => Rejections::Reported,
-            false => Rejections::Unsupported,
+        rejections: if pattern.has_topics() {
+            Rejections::Lost
+        } else if cx.scope.is_request {
+            Rejections::Reported
+        } else {
+            Rejections::Unsupported
         },
         buffer: if pattern.has_topics() {
             let bytes = burst_bytes(cx.scope.settings);

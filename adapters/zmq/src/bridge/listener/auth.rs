@@ -173,7 +173,11 @@ impl PeerAuthenticator {
                         .as_ref()
                         .is_none_or(|keys| keys.contains(&key))
                 };
-                let text = z85::encode(&key.0).ok().filter(|_| is_listed());
+                let text = if is_listed() {
+                    z85::encode(&key.0).ok()
+                } else {
+                    None
+                };
                 let text =
                     text.ok_or(LoginError::Denied("the key is not in `allowed_keys_file`"))?;
                 Ok(Identity::new(Principal::key("curve-key", &text)).with_check(is_listed))

@@ -88,7 +88,9 @@ impl Shape {
             Self::TopicPayload => Ok(Frames::many(vec![topic, payload.clone()])),
             Self::Cbor | Self::TopicCbor => {
                 let mut frames = cbor::decode(payload).ok_or(FrameError::NotCbor)?;
-                if let Some(first) = frames.first_mut().filter(|_| self.has_topic()) {
+                if let Some(first) = frames.first_mut()
+                    && self.has_topic()
+                {
                     *first = topic;
                 }
                 Ok(Frames::many(frames))

@@ -79,7 +79,8 @@ impl Client {
                 biased;
                 packet = connection.receive() => {
                     self.handle(packet?)?;
-                    (silent_since, has_pinged) = (Instant::now(), false);
+                    silent_since = Instant::now();
+                    has_pinged = false;
                 }
                 () = sleep_until(silent_since + limit) => {
                     if std::mem::replace(&mut has_pinged, true) {

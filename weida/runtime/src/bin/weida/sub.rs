@@ -79,7 +79,9 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
         }
     }
     let is_done = args.count.is_some_and(|count| printed >= count);
-    if let Some(error) = failure.filter(|_| !is_done) {
+    if let Some(error) = failure
+        && !is_done
+    {
         return Err(error);
     }
     drop(subscriber);

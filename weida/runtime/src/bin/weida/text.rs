@@ -69,7 +69,9 @@ pub(crate) fn suggest_topic(text: &str) -> Option<String> {
 
 /// Prints the suggestion from [`suggest_topic`], if any, unless the output is JSON.
 pub(crate) fn print_topic_hint(option: &str, text: &str, dial: &DialArgs) {
-    if let Some(suggestion) = suggest_topic(text).filter(|_| !dial.json) {
+    if let Some(suggestion) = suggest_topic(text)
+        && !dial.json
+    {
         status!("{option} '{}': {suggestion}", Escaped(text));
     }
 }

@@ -145,7 +145,10 @@ impl DeliveryTask {
 impl Drop for DeliveryTask {
     fn drop(&mut self) {
         // The task still owns its queue only if it was cancelled.
-        let Some(sequence) = self.connection.sequence().filter(|_| self.owns_queue) else {
+        if !self.owns_queue {
+            return;
+        }
+        let Some(sequence) = self.connection.sequence() else {
             return;
         };
         let remaining = sequence.inbound.lock().queues.remove(&self.scope);

@@ -139,8 +139,11 @@ impl DealerSink {
         while self.pending.contains_key(&id) {
             id = rand::random();
         }
-        let envelope = reply_envelope::read(&delivery.envelope.headers);
-        let envelope = envelope.filter(|_| sink.config.frames.is_transparent());
+        let envelope = if sink.config.frames.is_transparent() {
+            reply_envelope::read(&delivery.envelope.headers)
+        } else {
+            None
+        };
         let envelope = envelope.unwrap_or_else(|| vec![Bytes::new()]);
         let mut frames = Vec::with_capacity(1 + envelope.len() + body.len());
         frames.push(Bytes::copy_from_slice(&id.to_be_bytes()));

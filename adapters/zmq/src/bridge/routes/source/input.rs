@@ -179,11 +179,12 @@ impl RouteInput {
                 &[]
             };
             // The messages of a DEALER socket's peers are replies, which need no permission.
-            match self.pattern == SocketPattern::Dealer
-                || peer.login.permissions.read().may_publish(topic)
-            {
-                true => Ok(()),
-                false => Err(ConversionError::new(DropCause::NotAuthorized, "")),
+            let is_allowed = self.pattern == SocketPattern::Dealer
+                || peer.login.permissions.read().may_publish(topic);
+            if is_allowed {
+                Ok(())
+            } else {
+                Err(ConversionError::new(DropCause::NotAuthorized, ""))
             }
         };
         // The ACL rule applies to the first frame even if the layout treats it as a payload.
@@ -241,21 +242,26 @@ impl RouteInput {
             }
         }
         envelope.session = Some(Arc::clone(&peer.session));
-        match peer
+        let is_allowed = peer
             .login
             .permissions
             .read()
-            .may_route(&self.config.route, &envelope)
-        {
-            true => Ok(envelope),
-            false => Err(ConversionError::new(DropCause::NotAuthorized, "")),
+            .may_route(&self.config.route, &envelope);
+        if is_allowed {
+            Ok(envelope)
+        } else {
+            Err(ConversionError::new(DropCause::NotAuthorized, ""))
         }
     }
 
     /// Builds the dead letter of an unconvertible message. If the frames do not match the layout,
     /// its payload holds all of them as a CBOR array. A truncated message has no payload.
     fn dead_letter(&self, peer: &PeerSession, frames: &[Bytes], now: Instant) -> Envelope {
-        let topic = frames.first().filter(|_| self.pattern.has_topics());
+        let topic = if self.pattern.has_topics() {
+            frames.first()
+        } else {
+            None
+        };
         let parsed = match self.check_complete(frames) {
             Ok(()) => self
                 .parse(frames)

@@ -72,7 +72,7 @@ impl RouterSource {
                 () = stop.cancelled() => break,
                 Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
                     let more = self.complete_request(&reply_to, outcome);
-                    if let Some(more) = more.filter(|_| later.len() < MAX_REPLY_STREAMS) {
+                    if let Some(more) = more && later.len() < MAX_REPLY_STREAMS {
                         let reply_to = Arc::new(reply_to);
                         later.push(more.map(move |reply| (Arc::clone(&reply_to), reply)).boxed());
                     }
