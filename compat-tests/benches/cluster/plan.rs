@@ -169,8 +169,8 @@ async fn idle(cluster: &Cluster, name: &str, sizes: Sizes) -> BenchResult<[f64; 
         let percent = 100.0 * (after[index].cpu_seconds - before[index].cpu_seconds) / seconds;
         let mib = after[index].resident_bytes / f64::from(1 << 20);
         println!("  {name}: the {group} use {percent:.1} % of a core and {mib:.0} MiB");
-        cpu = cpu + percent;
-        memory = memory + mib;
+        cpu += percent;
+        memory += mib;
     }
     Ok([devices.len() as f64, cpu, memory])
 }

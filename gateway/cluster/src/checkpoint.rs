@@ -106,7 +106,7 @@ pub(crate) async fn last_profile(
             return Ok(Some((record, profile)));
         }
         end = start;
-        window = window * 2;
+        window *= 2;
     }
     Ok(None)
 }

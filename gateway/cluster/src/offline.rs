@@ -158,9 +158,11 @@ impl Restore {
         let base = base.filter(|base| is_longer && bounds.start <= *base);
         let mut member = member(Arc::clone(&log), Arc::new(MemoryStore::new(0, 0)), lease);
         member.profile.generation = checkpoints.next_generation();
-        let mut tail = Tail::default();
-        tail.next = bounds.end;
-        tail.base = base.unwrap_or(bounds.end);
+        let tail = Tail {
+            next: bounds.end,
+            base: base.unwrap_or(bounds.end),
+            bytes: 0,
+        };
         let mut writer = Owner::new(member, rand::random(), tail);
         let expiry = writer.lease_expiry();
         let source = self.source;

@@ -220,7 +220,7 @@ impl Writer {
             record.key = record.key.shortened(active.name.prefix);
             record.encode(active.name, &mut self.buffer)?;
             end = record.end();
-            sequence = sequence + 1;
+            sequence += 1;
         }
         if let Err(error) = active.file.write(active.len, &self.buffer) {
             active.has_failed_write = true;

@@ -60,7 +60,7 @@ async fn serve(
             if let Some((code, text)) = reject(&message) {
                 peer.close_with(CHANNEL_CLOSE, code, &text).await;
                 nth = 0;
-                closed = closed + 1;
+                closed += 1;
                 peer.wait_for_method(&[SELECT]).await;
                 continue;
             }

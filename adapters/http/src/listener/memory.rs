@@ -109,7 +109,7 @@ impl BodyReservation<'_> {
             state.remove(victim)?.evicted.cancel();
         }
         let body = state.bodies.get_mut(&self.number)?;
-        body.bytes = body.bytes + bytes;
+        body.bytes += bytes;
         body.progress = Some(now);
         state.used += bytes;
         *state.by_owner.entry(owner).or_default() += bytes;

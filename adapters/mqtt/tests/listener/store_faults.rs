@@ -294,7 +294,7 @@ async fn sessions_drain_after_a_restart_on_a_full_disk() {
         if is_killed {
             server.kill().await;
         } else {
-            drop(server.stop().await);
+            server.stop().await;
         }
 
         let server = TestServer::with_disk(persistent_config(), &disk).await;

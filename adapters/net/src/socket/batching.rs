@@ -144,8 +144,8 @@ mod tests {
             };
             record(&mut batching, count as usize);
             delays += u32::from(time == TICK);
-            now = now + time;
-            messages = messages + count;
+            now += time;
+            messages += count;
         }
         (f64::from(messages) / f64::from(rate * SECONDS), delays)
     }
@@ -182,8 +182,10 @@ mod tests {
             for _ in 0..100 {
                 let is_delayed = batching.should_wait(now);
                 (0..if is_delayed { 20 } else { 50 }).for_each(|_| batching.on_read(80));
-                now = now + TICK;
-                delays = delays + u32::from(is_delayed);
+                now += TICK;
+                if is_delayed {
+                    delays += 1;
+                }
             }
             now += TICK * 200;
         }

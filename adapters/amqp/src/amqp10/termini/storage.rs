@@ -153,8 +153,8 @@ impl TerminusStore {
         if let Some(id) = TerminusId::from_row(key) {
             let mut state = self.state.lock();
             let (messages, total_bytes) = state.counts.entry(id).or_default();
-            *messages = *messages + 1;
-            *total_bytes = *total_bytes + bytes;
+            *messages += 1;
+            *total_bytes += bytes;
         }
     }
 

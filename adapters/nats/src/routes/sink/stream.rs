@@ -183,8 +183,8 @@ impl StreamSession {
                     || lookups.must_wait(next, outbox, connection, (&self.inbox, self.next_token)))
             {
                 waiting_keys.insert(key);
-                next = next + 1;
-                self.next_token = self.next_token + 1;
+                next += 1;
+                self.next_token += 1;
                 continue;
             }
             let delivery = &outbox.unsent[next];

@@ -84,7 +84,7 @@ impl Server {
             let delivered = pending.get(&seq).map_or(1, |(_, count)| count + 1);
             pending.insert(seq, (now + ACK_WAIT, delivered));
             *last = seq.max(*last);
-            self.credit = self.credit - 1;
+            self.credit -= 1;
             let subject = format!("$JS.ACK.S.C.{delivered}.{seq}.1.{timestamp}.0");
             link.deliveries
                 .push_back(AckSubject::parse(&subject).unwrap());
