@@ -13,44 +13,57 @@
 //! then gets its own queue (see [`keys`]), so that it does not hold up other keys.
 //!
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
+//!
+//! To follow a message, read [`admit`], [`dispatch`] and [`complete`], and for a failure [`retry`]
+//! and [`reject`].
 
 mod admit;
 mod complete;
+mod dead_letters;
 mod dispatch;
 mod evidence;
 mod isolate;
 mod keys;
+mod memory;
 mod order;
+mod reject;
 mod report;
+mod retry;
+mod sources;
 mod spool;
 mod spool_lock;
 mod status;
+mod throttle;
 mod timers;
+mod window;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::{FxBuildHasher, FxHashMap};
-use slab::Slab;
+use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
 
 pub(crate) use self::complete::{OutcomeClass, action, classify};
+use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
 use self::keys::{Keys, Queue};
-use self::order::{Confirmation, SendOrder};
+use self::memory::{Entries, OpenRequests};
+use self::order::{Confirmation, SendLists, SendOrder};
 use self::report::Reports;
+use self::sources::Sources;
 use self::spool::Spool;
+use self::status::Activity;
 pub use self::status::Status;
+use self::throttle::Throttle;
 use self::timers::{Outage, RouteClock};
+use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
-use super::rate::RateLimiter;
 use super::settings::{Ordering, RouteSettings};
-use super::store::{DeadLetter, SpoolContents};
+use super::store::SpoolContents;
 use super::{ConnectionState, Span};
-use crate::engine::ack::{Ack, AckTag};
+use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
@@ -73,61 +86,32 @@ pub(crate) struct RouteCore {
     epoch: u64,
     sink: SinkState,
     phase: Phase,
-    paused: bool,
-    is_retiring: bool,
-    /// The reason why the destination counts as disconnected, whatever its state is.
-    hold: Option<&'static str>,
+    controls: Controls,
     /// Whether the route is halted because a message was undeliverable.
     halted: bool,
-    /// A lower limit on the number of messages in memory, set under memory pressure.
-    memory_limit: Option<usize>,
 
-    sources: Slab<Source>,
-    /// Sources with a backlog, in round-robin order.
-    blocked: VecDeque<SourceId>,
-    /// Sources that have something new to poll.
-    notified: Vec<SourceId>,
-
-    entries: Slab<Entry>,
-    /// The size of all entries.
-    bytes: usize,
+    sources: Sources,
+    entries: Entries,
+    open_requests: OpenRequests,
     next_seq: u64,
     /// Queued messages, except those in the queue of their key.
     ready: Queue,
     keys: Keys,
-    in_flight: usize,
-    /// The number and size of the messages in flight that are exempt from the limits.
-    exempt_count: usize,
-    exempt_bytes: usize,
-    next_serial: u64,
-    /// The last entry in each key's list of messages in flight. See [`order`].
-    last_sent: FxHashMap<u64, usize>,
-    /// Whether a confirmation may be deferred.
-    has_deferred: bool,
+    window: SendWindow,
+    send_lists: SendLists,
+
     evidence: RouteEvidence,
     /// The highest sequence number that has been delivered.
     newest_delivered: u64,
-    /// After a reload: the number of messages still in flight at previous sinks, and how long the
-    /// new sink waits for them.
-    handover: Option<(usize, Instant)>,
-    /// Whether a suspected poison message is in flight. No other message is sent meanwhile.
-    isolating: bool,
     /// Whether no message has been delivered since the last poison message.
     after_poison: bool,
-    /// Requests that were admitted and have not finished.
-    open_requests: usize,
-    request_bytes: usize,
 
-    /// The entries in [`State::DeadLettering`], by sequence number.
-    dead_letters: BTreeMap<u64, PendingDeadLetter>,
-    /// When to retry the dead letters that the store rejected.
-    dead_letters_retry_at: Option<Instant>,
+    dead_letters: PendingDeadLetters,
     spool: Spool,
     /// The number of [`SpoolLock`](super::SpoolLock)s.
     pub(super) spool_locks: usize,
 
-    rate: Option<RateLimiter>,
-    permit: dispatch::Permit,
+    throttle: Throttle,
     dedup: Option<DedupCache>,
     reports: Reports,
     clock: RouteClock,
@@ -139,9 +123,18 @@ pub(crate) struct RouteCore {
     counters: Counters,
     latency: LatencyRecorder,
     attempt_time: LatencyRecorder,
-    last_input: Option<Instant>,
-    last_delivery: Option<Instant>,
-    last_failure: Option<(Instant, Reason)>,
+    activity: Activity,
+}
+
+/// The restrictions that the gateway has put on a route. They outlast its configurations.
+#[derive(Debug, Default)]
+struct Controls {
+    paused: bool,
+    is_retiring: bool,
+    /// The reason why the destination counts as disconnected, whatever its state is.
+    hold: Option<&'static str>,
+    /// A lower limit on the number of messages in memory, set under memory pressure.
+    memory_limit: Option<usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,19 +173,6 @@ pub(crate) struct SourceOptions {
     /// The source replays messages that the route has seen before. They are admitted even
     /// while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
-}
-
-#[derive(Debug, Default)]
-struct Source {
-    options: SourceOptions,
-    backlog: VecDeque<PendingMessage>,
-    backlog_bytes: usize,
-    acks: Vec<Ack>,
-    /// Admitted requests that the handle has not started yet.
-    requests: Vec<PendingMessage>,
-    /// The number of entries that refer to this source.
-    entries: usize,
-    notified: bool,
 }
 
 /// A message that the route has not admitted yet.
@@ -300,24 +280,6 @@ enum Row {
     Written,
 }
 
-#[derive(Debug)]
-struct PendingDeadLetter {
-    index: usize,
-    letter: DeadLetter,
-    step: DeadLetterStep,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DeadLetterStep {
-    New,
-    Writing,
-    Refused,
-    /// Rejected by the store before, and being written again.
-    Rewriting,
-    /// This message has halted the route and cannot be retried.
-    Halted,
-}
-
 impl RouteCore {
     /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
     pub(crate) fn new(name: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
@@ -331,38 +293,23 @@ impl RouteCore {
             epoch: 0,
             sink: SinkState::default(),
             phase: Phase::Closed,
-            paused: false,
-            is_retiring: false,
-            hold: None,
+            controls: Controls::default(),
             halted: false,
-            memory_limit: None,
-            sources: Slab::new(),
-            blocked: VecDeque::new(),
-            notified: Vec::new(),
-            entries: Slab::new(),
-            bytes: 0,
+            sources: Sources::default(),
+            entries: Entries::default(),
+            open_requests: OpenRequests::default(),
             next_seq: found.range.end,
             ready: Queue::default(),
             keys: Keys::default(),
-            in_flight: 0,
-            exempt_count: 0,
-            exempt_bytes: 0,
-            next_serial: 0,
-            last_sent: FxHashMap::default(),
-            has_deferred: false,
+            window: SendWindow::default(),
+            send_lists: SendLists::default(),
             evidence: RouteEvidence::default(),
             newest_delivered: 0,
-            handover: None,
-            isolating: false,
             after_poison: false,
-            open_requests: 0,
-            request_bytes: 0,
-            dead_letters: BTreeMap::new(),
-            dead_letters_retry_at: None,
+            dead_letters: PendingDeadLetters::default(),
             spool: Spool::new(spool, now),
             spool_locks: 0,
-            rate: None,
-            permit: dispatch::Permit::None,
+            throttle: Throttle::default(),
             dedup: None,
             reports: Reports::default(),
             clock: RouteClock::new(now),
@@ -372,9 +319,7 @@ impl RouteCore {
             counters,
             latency: LatencyRecorder::default(),
             attempt_time: LatencyRecorder::default(),
-            last_input: None,
-            last_delivery: None,
-            last_failure: None,
+            activity: Activity::default(),
         }
     }
 
@@ -391,8 +336,7 @@ impl RouteCore {
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
         if old.rate != new.rate {
-            self.rate = new.rate.map(RateLimiter::new);
-            self.permit = dispatch::Permit::None;
+            self.throttle = Throttle::new(new.rate);
         }
         if old.dedup != new.dedup {
             self.dedup = new.dedup.clone().map(DedupCache::new);
@@ -405,10 +349,10 @@ impl RouteCore {
         self.reset_evidence();
         self.phase = Phase::Running;
         // To keep the order, the new sink waits for the outcomes of the old one.
-        self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
+        self.window.start_handover(now);
         self.set_sink(sink, now);
         self.retry_now(now);
-        self.notify_all();
+        self.sources.notify_all();
     }
 
     pub(crate) fn set_sink(&mut self, sink: SinkState, now: Instant) {
@@ -423,7 +367,7 @@ impl RouteCore {
     pub(crate) fn set_hold(&mut self, reason: Option<&'static str>, now: Instant) {
         self.advance_clock(now);
         let was_connected = self.is_connected();
-        self.hold = reason;
+        self.controls.hold = reason;
         if self.is_connected() != was_connected {
             self.connection_changed(now);
         }
@@ -436,27 +380,28 @@ impl RouteCore {
         let skipped = skipped.filter_map(|key| key.skipped.first().copied());
         let unread = (self.spool.messages > 0).then_some(self.spool.cursor);
         let first = in_memory.chain(skipped).chain(unread).min();
-        let is_known = self.phase == Phase::Running && !self.paused && self.spool_locks == 0;
+        let is_known =
+            self.phase == Phase::Running && !self.controls.paused && self.spool_locks == 0;
         is_known.then_some(first.unwrap_or(self.next_seq)..self.next_seq)
     }
 
     /// Pauses or resumes admission, and returns whether that changed anything.
     pub(crate) fn set_paused(&mut self, paused: bool) -> bool {
-        let changed = std::mem::replace(&mut self.paused, paused) != paused;
+        let changed = std::mem::replace(&mut self.controls.paused, paused) != paused;
         if changed {
-            self.notify_all();
+            self.sources.notify_all();
         }
         changed
     }
 
     pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
-        self.memory_limit = messages;
+        self.controls.memory_limit = messages;
     }
 
     /// See [`Engine::retire`](super::Engine::retire).
     pub(crate) fn retire(&mut self) {
-        self.is_retiring = true;
-        self.notify_all();
+        self.controls.is_retiring = true;
+        self.sources.notify_all();
     }
 
     /// See [`Engine::undelivered`](super::Engine::undelivered).
@@ -467,10 +412,7 @@ impl RouteCore {
                 && (entry.source.is_some() || self.is_at_most_once(&entry.envelope))
         };
         let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
-        let backlogs = self
-            .blocked
-            .iter()
-            .map(|id| self.sources[*id].backlog.len());
+        let backlogs = self.sources.blocked().map(|source| source.backlog.len());
         let in_memory = entries.count() + backlogs.sum::<usize>();
         in_memory as u64 + self.spool.messages
     }
@@ -484,10 +426,10 @@ impl RouteCore {
 
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
-        if self.phase == Phase::Draining || self.is_retiring {
+        if self.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
-        if !self.blocked.is_empty() {
+        if self.sources.has_backlog() {
             self.admit_backlogs(now);
         }
         if !self.spool.spilling.is_empty() {
@@ -508,7 +450,7 @@ impl RouteCore {
     }
 
     pub(crate) const fn is_paused(&self) -> bool {
-        self.paused
+        self.controls.paused
     }
 
     pub(crate) const fn is_halted(&self) -> bool {
@@ -521,27 +463,31 @@ impl RouteCore {
 
     /// Returns whether sources that read a queue should stop consuming.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.paused || self.is_retiring || self.outage.is_suspended() || self.is_closed()
+        self.controls.paused
+            || self.controls.is_retiring
+            || self.outage.is_suspended()
+            || self.is_closed()
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.sink.connection == ConnectionState::Connected && self.hold.is_none()
+        self.sink.connection == ConnectionState::Connected && self.controls.hold.is_none()
     }
 
     /// Returns the number of messages that closing the route would interrupt or lose.
     pub(crate) fn unfinished(&self) -> usize {
         let is_safe = |entry: &Entry| entry.row == Row::Written && entry.state == State::Queued;
         let entries = self.entries.iter().filter(|(_, entry)| !is_safe(entry));
-        entries.count().max(self.open_requests)
+        entries.count().max(self.open_requests.count())
     }
 
     pub(crate) fn counters(&self) -> Counters {
         let queued = self.entries.iter().map(|(_, entry)| entry);
         let queued = queued.filter(|entry| !matches!(entry.state, State::InFlight { .. }));
         let bytes: usize = queued.map(|entry| entry.envelope.payload.len()).sum();
-        let in_memory = self.entries.len().max(self.open_requests) - self.in_flight;
+        let in_memory =
+            self.entries.len().max(self.open_requests.count()) - self.window.in_flight();
         Counters {
-            in_flight: self.in_flight as u64,
+            in_flight: self.window.in_flight() as u64,
             queued: in_memory as u64 + self.spool.messages,
             queued_bytes: bytes as u64 + self.spool.bytes,
             spooled: self.spool.messages,
@@ -556,27 +502,7 @@ impl RouteCore {
 
     /// Returns the next source that has something new to poll.
     pub(crate) fn poll_notified(&mut self) -> Option<SourceId> {
-        loop {
-            let id = self.notified.pop()?;
-            if let Some(source) = self.sources.get_mut(id)
-                && std::mem::take(&mut source.notified)
-            {
-                return Some(id);
-            }
-        }
-    }
-
-    fn notify(&mut self, id: SourceId) {
-        if !std::mem::replace(&mut self.sources[id].notified, true) {
-            self.notified.push(id);
-        }
-    }
-
-    fn notify_all(&mut self) {
-        for (id, source) in &mut self.sources {
-            source.notified = true;
-            self.notified.push(id);
-        }
+        self.sources.poll_notified()
     }
 
     fn key_of(&self, envelope: &Envelope) -> u64 {
@@ -609,7 +535,7 @@ impl RouteCore {
     ) -> usize {
         let source = source.zip(message.tag);
         if let Some((id, _)) = source {
-            self.sources[id].entries += 1;
+            self.sources.add_entry(id);
         }
         let envelope = message.envelope;
         let deadline = message
@@ -619,7 +545,6 @@ impl RouteCore {
             .min();
         self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
         let size = message.size + ENTRY_OVERHEAD;
-        self.bytes += size;
         self.entries.insert(Entry {
             key: self.key_of(&envelope),
             envelope,

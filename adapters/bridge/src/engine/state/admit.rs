@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
+use super::keys::KeyState;
 use super::{
-    DeadLetterStep, ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row,
-    Source, SourceId, SourceOptions, State,
+    ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
+    SourceOptions, State,
 };
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::Overflow;
@@ -29,10 +30,7 @@ pub(super) enum Admission {
 
 impl RouteCore {
     pub(crate) fn add_source(&mut self, options: SourceOptions) -> SourceId {
-        self.sources.insert(Source {
-            options,
-            ..Source::default()
-        })
+        self.sources.add(options)
     }
 
     pub(crate) fn set_source_options(
@@ -41,13 +39,12 @@ impl RouteCore {
         options: SourceOptions,
         now: Instant,
     ) {
-        self.sources[id].options = options;
+        self.sources.set_options(id, options);
         self.admit_with_priority(id, now);
     }
 
     /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
-        self.blocked.retain(|other| *other != id);
         let source = self.sources.remove(id);
         for message in source.backlog {
             if !message.envelope.redeliverable {
@@ -59,9 +56,7 @@ impl RouteCore {
             self.finish_request(&message, &Outcome::Unavailable, now);
         }
         if source.entries > 0 {
-            for (_, entry) in &mut self.entries {
-                entry.source.take_if(|(source, _)| *source == id);
-            }
+            self.entries.detach_source(id);
         }
     }
 
@@ -76,15 +71,8 @@ impl RouteCore {
             return;
         }
         self.advance_clock(now);
-        self.last_input = Some(now);
-        let source = &mut self.sources[id];
-        source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
-        if source.backlog.is_empty() {
-            std::mem::swap(&mut source.backlog, batch);
-            self.blocked.push_back(id);
-        } else {
-            source.backlog.append(batch);
-        }
+        self.activity.record_input(now);
+        self.sources.append(id, batch);
         self.admit_with_priority(id, now);
         self.admit_backlogs(now);
     }
@@ -96,10 +84,7 @@ impl RouteCore {
         acks: &mut Vec<Ack>,
         requests: &mut Vec<PendingMessage>,
     ) -> (usize, usize) {
-        let source = &mut self.sources[id];
-        source.notified = false;
-        acks.append(&mut source.acks);
-        requests.append(&mut source.requests);
+        self.sources.poll(id, acks, requests);
         self.backlog(id)
     }
 
@@ -111,7 +96,7 @@ impl RouteCore {
 
     /// Counts messages that never became entries.
     pub(crate) fn discard(&mut self, messages: u64, bytes: u64, outcome: &Outcome, now: Instant) {
-        self.last_input = Some(now);
+        self.activity.record_input(now);
         self.counters.receive_many(messages, bytes);
         self.counters.finish_many(messages, bytes, outcome);
     }
@@ -122,19 +107,23 @@ impl RouteCore {
         let at_most_once = self.settings.at_most_once;
         let is_request = self.settings.requests.is_some();
         let mut seen = 0;
-        let shed = self.remove_from_backlog(id, |message| {
+        let shed = self.sources.remove_from_backlog(id, |message| {
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
                 Some(_) => is_request && message.envelope.at_most_once,
                 None => at_most_once || message.envelope.at_most_once,
             };
-            seen += usize::from(may_drop);
-            may_drop && seen > keep
+            if !may_drop {
+                return false;
+            }
+            seen += 1;
+            seen > keep
         });
         let outcome = Outcome::Dropped(DropCause::QueueFull);
         for message in &shed {
             self.discard(1, message.envelope.payload.len() as u64, &outcome, now);
-            self.report(id, message, AckAction::Acknowledge, outcome.clone());
+            self.sources
+                .report(id, message, AckAction::Acknowledge, outcome.clone());
         }
         shed.len()
     }
@@ -147,12 +136,7 @@ impl RouteCore {
         batch: &mut VecDeque<PendingMessage>,
         now: Instant,
     ) {
-        let source = &mut self.sources[id];
-        if source.backlog.is_empty() {
-            self.blocked.push_back(id);
-        }
-        source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
-        source.backlog.append(batch);
+        self.sources.append(id, batch);
 
         let is_recalled = |entry: &Entry| {
             entry.envelope.redeliverable && entry.source.is_some_and(|(source, _)| source == id)
@@ -174,15 +158,18 @@ impl RouteCore {
                 State::Spilling | State::Held | State::DeadLettering => {}
             }
         }
-        for message in self.remove_from_backlog(id, |message| message.envelope.redeliverable) {
-            self.report(id, &message, AckAction::Requeue, Outcome::Unavailable);
+        let is_redeliverable = |message: &PendingMessage| message.envelope.redeliverable;
+        for message in self.sources.remove_from_backlog(id, is_redeliverable) {
+            self.sources
+                .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
     }
 
     /// Returns a source's whole backlog to it, without counting the messages.
     pub(crate) fn withdraw(&mut self, id: SourceId) {
-        for message in self.remove_from_backlog(id, |_| true) {
-            self.report(id, &message, AckAction::Requeue, Outcome::Unavailable);
+        for message in self.sources.remove_from_backlog(id, |_| true) {
+            self.sources
+                .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
     }
 
@@ -203,39 +190,6 @@ impl RouteCore {
         probes
     }
 
-    fn remove_from_backlog(
-        &mut self,
-        id: SourceId,
-        mut remove: impl FnMut(&PendingMessage) -> bool,
-    ) -> VecDeque<PendingMessage> {
-        let source = &mut self.sources[id];
-        let backlog = std::mem::take(&mut source.backlog).into_iter();
-        let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|message| remove(message));
-        source.backlog = remaining;
-        source.backlog_bytes -= removed.iter().map(|message| message.size).sum::<usize>();
-        if source.backlog.is_empty() {
-            self.blocked.retain(|other| *other != id);
-        }
-        self.notify(id);
-        removed
-    }
-
-    fn report(
-        &mut self,
-        id: SourceId,
-        message: &PendingMessage,
-        action: AckAction,
-        outcome: Outcome,
-    ) {
-        if let Some(tag) = message.tag {
-            self.sources[id].acks.push(Ack {
-                tag,
-                action,
-                outcome,
-            });
-        }
-    }
-
     fn backlog_drop_cause(&self) -> DropCause {
         match self.phase {
             Phase::Running => DropCause::QueueFull,
@@ -246,105 +200,105 @@ impl RouteCore {
     /// Moves a source to the front of the admission queue if it may be admitted while others are
     /// blocked.
     fn admit_with_priority(&mut self, id: SourceId, now: Instant) {
-        let source = &self.sources[id];
-        if source.options != SourceOptions::default() && !source.backlog.is_empty() {
-            self.blocked.retain(|other| *other != id);
-            self.blocked.push_front(id);
+        if self.sources.prioritize(id) {
             self.admit_backlogs(now);
         }
     }
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
-        while let Some(&id) = self.blocked.front() {
-            let admission = self.admission(id, now);
+        loop {
+            let admission = self.next_admission(now);
             if matches!(admission, Admission::Wait) {
                 return;
             }
-            let source = &mut self.sources[id];
-            let Some(message) = source.backlog.pop_front() else {
-                self.blocked.pop_front();
-                continue;
+            let Some((id, message)) = self.sources.pop() else {
+                return;
             };
-            source.backlog_bytes -= message.size;
-            if source.backlog.is_empty() {
-                self.blocked.pop_front();
-            } else if self.blocked.len() > 1 && source.options == SourceOptions::default() {
-                self.blocked.rotate_left(1);
-            }
-            self.notify(id);
             self.admit(id, message, admission, now);
         }
     }
 
-    fn admission(&mut self, id: SourceId, now: Instant) -> Admission {
-        let source = &self.sources[id];
-        let (options, Some(message)) = (source.options, source.backlog.front()) else {
-            return Admission::Queue;
+    /// Decides on the next message of the backlogs. This may drop older messages to make room.
+    fn next_admission(&mut self, now: Instant) -> Admission {
+        let Some((message, options)) = self.sources.peek() else {
+            return Admission::Wait;
         };
+        // Adapters get their handles before the first configuration is activated.
         if self.epoch == 0 {
             return Admission::Wait;
         }
         if self.phase == Phase::Closed {
             return Admission::Finish(Outcome::Unavailable);
         }
+        // The holder of a lock may renumber the rows, so no sequence number may be assigned.
         if self.spool_locks > 0 {
             return Admission::Wait;
         }
-        let can_spill = self.spool.exists;
-        let source_spools = options.spool_when_slow && self.settings.can_spool && can_spill;
-        let is_held = self.paused || self.halted || self.are_dead_letters_full();
-        let is_held = is_held && !options.replay;
-        if is_held && !source_spools {
+        let source_may_spool =
+            options.spool_when_slow && self.settings.can_spool && self.spool.exists;
+        let is_stopped = self.controls.paused || self.halted || self.dead_letters.is_store_full();
+        let is_held = is_stopped && !options.replay;
+        if is_held && !source_may_spool {
             return Admission::Wait;
         }
-        let size = message.size + ENTRY_OVERHEAD;
-        let has_room = self.has_capacity(size);
         if message.verdict.is_some() {
             // A message whose outcome is already decided needs memory only while its dead letter is
             // written.
-            let waits = self.dead_letters.len() >= self.settings.max_in_flight.max(1);
-            return if waits {
-                Admission::Wait
-            } else {
-                Admission::Queue
-            };
-        }
-        let is_spool_drained = self.spool.cursor == self.next_seq;
-        let spills = can_spill && self.settings.overflow == Overflow::Spill;
-        let spooling_key = if can_spill && !self.keys.states.is_empty() {
-            self.keys.states.get(&self.key_of(&message.envelope))
-        } else {
-            None
-        };
-        let spooling_key = spooling_key.filter(|key| key.is_spooling || !key.skipped.is_empty());
-        let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
-        let source_spools =
-            source_spools && (is_held || !drops) && !self.is_expendable(&message.envelope);
-        let key_spools =
-            spooling_key.is_some_and(|key| spills || source_spools || self.may_spool_key(key));
-        let prefers_spool = (spills || source_spools) && (is_held || !self.is_connected())
-            || spills && self.settings.store_first
-            || key_spools;
-        if is_spool_drained && has_room && !prefers_spool && !is_held {
+            if self.dead_letters.len() >= self.settings.max_in_flight.max(1) {
+                return Admission::Wait;
+            }
             return Admission::Queue;
         }
-        if spills || source_spools || key_spools {
-            let fits = self.spool.has_capacity(size, self.settings.buffer_bytes);
-            let whole_route = spills || source_spools;
-            return if fits {
-                Admission::Spill { whole_route }
-            } else {
-                Admission::Wait
-            };
+
+        // The route, the source and the key can each allow the message into the spool.
+        let route_spools = self.spool.exists && self.settings.overflow == Overflow::Spill;
+        let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
+        let source_spools =
+            source_may_spool && (is_held || !drops) && !self.is_expendable(&message.envelope);
+        let whole_route = route_spools || source_spools;
+        let key_spools = self
+            .spooling_key(message)
+            .is_some_and(|key| whole_route || self.may_spool_key(key));
+        let prefers_spool = key_spools
+            || (whole_route && !self.is_connected())
+            || (route_spools && self.settings.store_first);
+
+        let size = message.size + ENTRY_OVERHEAD;
+        // A message that is queued in memory would overtake the unread rows.
+        let is_spool_drained = self.spool.cursor == self.next_seq;
+        if is_spool_drained && !prefers_spool && !is_held && self.has_capacity(size) {
+            return Admission::Queue;
         }
+        if whole_route || key_spools {
+            if !self.spool.has_capacity(size, self.settings.buffer_bytes) {
+                return Admission::Wait;
+            }
+            return Admission::Spill { whole_route };
+        }
+        if is_held || options.replay {
+            return Admission::Wait;
+        }
+        self.apply_overflow(size, now)
+    }
+
+    /// Returns the state of a message's key, if earlier messages of the key went to the spool.
+    fn spooling_key(&self, message: &PendingMessage) -> Option<&KeyState> {
+        if !self.spool.exists || self.keys.states.is_empty() {
+            return None;
+        }
+        let key = self.keys.states.get(&self.key_of(&message.envelope))?;
+        (key.is_spooling || !key.skipped.is_empty()).then_some(key)
+    }
+
+    /// Applies the `overflow` policy to a message that can be neither queued in order nor spooled.
+    fn apply_overflow(&mut self, size: usize, now: Instant) -> Admission {
         let overflow = self.settings.overflow;
         match overflow {
-            _ if is_held || options.replay => Admission::Wait,
             Overflow::Block | Overflow::Spill => Admission::Wait,
             // A source that never blocks does not wait for messages that an earlier configuration
             // spooled.
-            _ if has_room => Admission::Queue,
+            _ if self.has_capacity(size) => Admission::Queue,
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
             Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
             Overflow::DropNewest | Overflow::DropOldest => {
@@ -361,21 +315,15 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
-        let verdict = message.verdict.take();
         if self.settings.requests.is_some() {
-            match (admission, verdict) {
-                (Admission::Finish(outcome), _) => {
-                    message.verdict = Some(Box::new((outcome, "".into())))
-                }
-                (Admission::Wait | Admission::Queue | Admission::Spill { .. }, verdict) => {
-                    message.verdict = verdict;
-                }
+            if let Admission::Finish(outcome) = admission {
+                message.verdict = Some(Box::new((outcome, "".into())));
             }
-            self.open_requests += 1;
-            self.request_bytes += message.size;
-            self.sources[id].requests.push(message);
+            self.open_requests.add(message.size);
+            self.sources.push_request(id, message);
             return;
         }
+        let verdict = message.verdict.take();
         let spills = matches!(admission, Admission::Spill { .. });
         let seq = self.take_seq(spills);
         let index = self.insert(message, Some(id), seq, now);
@@ -405,15 +353,26 @@ impl RouteCore {
         let limit = settings
             .buffer_messages
             .saturating_add(settings.max_in_flight);
-        let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
-        let used = self.entries.len() - self.spool.spilling.len() - self.exempt_count;
+        let limit = self
+            .controls
+            .memory_limit
+            .map_or(limit, |lower| lower.min(limit));
+        let used = self.entries.len() - self.spool.spilling.len() - self.window.exempt_count();
         let used = used - self.reports.held.len();
-        limit.saturating_sub(used.max(self.open_requests))
+        limit.saturating_sub(used.max(self.open_requests.count()))
+    }
+
+    /// Returns the size of the entries that count toward the buffer.
+    pub(super) const fn buffered_bytes(&self) -> usize {
+        self.entries.bytes()
+            - self.spool.spilling_bytes
+            - self.window.exempt_bytes()
+            - self.reports.held_bytes
     }
 
     pub(super) fn has_capacity(&self, size: usize) -> bool {
-        let bytes = self.bytes - self.spool.spilling_bytes - self.exempt_bytes;
-        let bytes = (bytes - self.reports.held_bytes).max(self.request_bytes);
+        let bytes = self.buffered_bytes().max(self.open_requests.bytes());
+        // An empty route admits a message of any size, which would otherwise wait forever.
         self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }
 
@@ -432,15 +391,6 @@ impl RouteCore {
             self.finish(index, Outcome::Dropped(DropCause::QueueFull), now);
         }
         self.has_capacity(size)
-    }
-
-    pub(super) fn are_dead_letters_full(&self) -> bool {
-        let is_refused = |step| matches!(step, DeadLetterStep::Refused | DeadLetterStep::Rewriting);
-        !self.dead_letters.is_empty()
-            && self
-                .dead_letters
-                .values()
-                .any(|letter| is_refused(letter.step))
     }
 
     /// Queues one attempt of an admitted request. The returned source receives its outcome.
@@ -482,14 +432,20 @@ impl RouteCore {
 
     pub(crate) fn count_request_retry(&mut self, class: OutcomeClass, timed_out: bool) {
         let is_unknown = class == OutcomeClass::Indeterminate;
-        let cause = match (is_unknown, timed_out) {
-            (_, true) => RetryCause::Timeout,
-            (true, false) => RetryCause::Disconnected,
-            (false, false) => RetryCause::Refused,
+        let cause = if timed_out {
+            RetryCause::Timeout
+        } else if is_unknown {
+            RetryCause::Disconnected
+        } else {
+            RetryCause::Refused
         };
         self.counters.retries[cause as usize] += 1;
-        self.counters.duplicates_possible += u64::from(is_unknown);
-        self.counters.indeterminate += u64::from(timed_out);
+        if is_unknown {
+            self.counters.duplicates_possible += 1;
+        }
+        if timed_out {
+            self.counters.indeterminate += 1;
+        }
     }
 
     /// Counts the outcome of an admitted request.
@@ -499,8 +455,7 @@ impl RouteCore {
         outcome: &Outcome,
         now: Instant,
     ) {
-        self.open_requests -= 1;
-        self.request_bytes -= message.size;
+        self.open_requests.remove(message.size);
         self.counters
             .finish(message.envelope.payload.len(), outcome);
         self.latency.record(message.envelope.received_at, now);

@@ -4,27 +4,17 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::complete::SUSPECT_AFTER;
 use super::{Phase, RouteCore, State};
+use crate::engine::dedup::DedupId;
 use crate::engine::sink::{Delivery, DeliveryId};
 use crate::message::outcome::Outcome;
 
-/// The rate limit permit for the next message, with the time at which it becomes valid. It is
-/// reserved first at the route's limiter, and then at the tenant's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Permit {
-    None,
-    Route(Instant),
-    Tenant(Instant),
-}
-
-impl Permit {
-    pub(super) fn wait_until(self, now: Instant) -> Option<Instant> {
-        match self {
-            Self::Route(at) | Self::Tenant(at) => (at > now).then_some(at),
-            Self::None => None,
-        }
-    }
+/// The queued message that is next in line.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Candidate {
+    index: usize,
+    /// Whether it is in the queue of its key. Otherwise it is the first of the main queue.
+    is_in_key_queue: bool,
 }
 
 impl RouteCore {
@@ -32,145 +22,210 @@ impl RouteCore {
     pub(crate) fn take(&mut self, out: &mut Vec<Delivery>, max: usize, now: Instant) {
         self.advance_clock(now);
         let end = out.len().saturating_add(max);
+        // Each `continue` follows a step that has moved, finished or blocked the candidate, so the
+        // loop makes progress.
         while out.len() < end
             && self.may_send()
-            && let Some((index, is_keyed)) = self.next_queued()
+            && let Some(candidate) = self.next_queued()
         {
-            let entry = &self.entries[index];
-            let key = entry.key;
-            if !is_keyed && self.keys.states.contains_key(&key) {
-                self.ready.pop_front();
-                self.enqueue(index, now);
+            let index = candidate.index;
+            if self.move_to_key_queue(candidate, now) {
                 continue;
             }
             if self.may_expire && self.expire(index, now) {
                 continue;
             }
-            let entry = &self.entries[index];
-            if let Some(accepted) = &entry.accepted
-                && self.keys.states.get(&key).and_then(|state| state.probe) != Some(entry.seq)
-            {
-                let outcome = accepted.outcome.clone();
-                self.dequeue(index, now);
-                self.finish(index, outcome, now);
+            if self.finish_if_accepted(index, now) {
                 continue;
             }
-            let dedup = if entry.has_overtaken {
-                None
-            } else {
-                self.dedup.as_ref()
-            };
-            let dedup_id = dedup.and_then(|dedup| dedup.id(&entry.envelope));
-            if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
-                if dedup.is_delivered(id, now) {
-                    self.counters.duplicates_suppressed += 1;
-                    self.dequeue(index, now);
-                    self.finish(index, Outcome::Filtered, now);
-                    continue;
-                }
-                // This copy is needed only if the one in flight fails.
-                if dedup.is_in_flight(id) && self.key_state(key).in_flight > 0 {
-                    self.key_state(key).awaits_in_flight = true;
-                    self.refresh_key(key, now);
-                    continue;
-                }
+            let dedup_id = self.dedup_id(index);
+            if let Some(id) = dedup_id
+                && self.withhold_duplicate(index, id, now)
+            {
+                continue;
             }
-            let is_suspect = self.entries[index].connection_losses >= SUSPECT_AFTER;
-            if (is_suspect && self.in_flight > 0) || !self.acquire_permit(now) {
+            if self.waits_for_empty_window(index) {
                 break;
             }
-            if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
-                dedup.record_sent(id);
+            // The permit comes last, so that only a message that is sent uses one.
+            let tenant_rate = self.settings.tenant_rate.as_deref();
+            if !self.throttle.try_acquire(tenant_rate, now) {
+                // Waiting for the rate limit is not a stall of the destination.
+                self.clock.sink_active(now);
+                break;
             }
-            self.isolating = is_suspect;
-
-            let serial = self.next_serial;
-            self.next_serial += 1;
-            self.in_flight += 1;
-            let entry = &mut self.entries[index];
-            entry.state = State::InFlight {
-                serial,
-                epoch: self.epoch,
-                dedup_id,
-            };
-            entry.sent_at = Some(now);
-            entry.may_have_arrived |= entry.accepted.take().is_some();
-            self.counters.duplicates_possible +=
-                u64::from(std::mem::take(&mut entry.may_have_arrived));
-            out.push(Delivery {
-                id: DeliveryId { serial, index },
-                envelope: Arc::clone(&entry.envelope),
-                key,
-                attempt: entry.attempts,
-                deadline: entry.deadline,
-            });
-            let seq = entry.seq;
-            self.link(index);
-            if !is_keyed {
-                self.ready.pop_front();
-            }
-            if self.is_one_in_flight_per_key()
-                || !self.keys.states.is_empty() && self.keys.states.contains_key(&key)
-            {
-                let state = self.keys.states.entry(key).or_default();
-                if is_keyed {
-                    state.queue.remove(seq);
-                    state.probe = None;
-                }
-                state.in_flight += 1;
-                self.refresh_key(key, now);
-            }
+            out.push(self.start_delivery(index, dedup_id, now));
+            self.dequeue_sent(candidate, now);
             self.clock.sink_active(now);
         }
     }
 
-    /// Returns whether `take` would do anything.
+    /// Returns whether `take` would do anything. This decides when the sink is woken, so it must
+    /// check every condition that ends the loop of `take`.
     pub(crate) fn has_deliveries(&self, now: Instant) -> bool {
-        let is_due = |(index, _): (usize, bool)| {
-            self.entries[index].connection_losses < SUSPECT_AFTER || self.in_flight == 0
-        };
+        let is_due = |candidate: Candidate| !self.waits_for_empty_window(candidate.index);
         self.may_send()
             && self.next_queued().is_some_and(is_due)
-            && self.permit.wait_until(now).is_none()
+            && self.throttle.wait_until(now).is_none()
     }
 
     fn may_send(&self) -> bool {
-        self.in_flight - self.exempt_count < self.settings.max_in_flight.max(1)
-            && self.handover.is_none()
-            && !self.isolating
+        self.window.is_open(self.settings.max_in_flight)
             && !self.halted
-            && self.hold.is_none()
+            && self.controls.hold.is_none()
             && self.phase != Phase::Closed
     }
 
-    /// Returns the oldest message that can be sent next, and whether it is in the queue of its key.
-    pub(super) fn next_queued(&self) -> Option<(usize, bool)> {
+    /// Returns the next message of the queue that has the oldest sendable one.
+    pub(super) fn next_queued(&self) -> Option<Candidate> {
         let ready = self.ready.front();
-        match self.keys.runnable.first() {
-            Some((seq, key)) if ready.is_none_or(|(other, _)| *seq < other) => {
-                Some((self.keys.states.get(key)?.next_index()?, true))
-            }
-            Some(_) | None => ready.map(|(_, index)| (index, false)),
+        if let Some((seq, key)) = self.keys.runnable.first()
+            && ready.is_none_or(|(ready_seq, _)| *seq < ready_seq)
+        {
+            return Some(Candidate {
+                index: self.keys.states.get(key)?.next_index()?,
+                is_in_key_queue: true,
+            });
+        }
+        ready.map(|(_, index)| Candidate {
+            index,
+            is_in_key_queue: false,
+        })
+    }
+
+    /// Moves a message from the main queue to that of its key, if any, and returns whether it did.
+    ///
+    /// When a key gets a queue, its messages stay in the main queue until they reach the front. If
+    /// they were sent from there, they would overtake the one that waits for a retry.
+    fn move_to_key_queue(&mut self, candidate: Candidate, now: Instant) -> bool {
+        let key = self.entries[candidate.index].key;
+        if candidate.is_in_key_queue || !self.keys.states.contains_key(&key) {
+            return false;
+        }
+        self.ready.pop_front();
+        self.enqueue(candidate.index, now);
+        true
+    }
+
+    /// Finishes a message that the destination accepted ahead of earlier ones of its key, and
+    /// returns whether it did.
+    ///
+    /// Had one of those been accepted since, [`order`](super::order) would have removed the
+    /// confirmation. So the message need not be sent again.
+    fn finish_if_accepted(&mut self, index: usize, now: Instant) -> bool {
+        let entry = &self.entries[index];
+        let Some(accepted) = &entry.accepted else {
+            return false;
+        };
+        // A probe is sent out of turn: the earlier messages are still waiting.
+        if let Some(state) = self.keys.states.get(&entry.key)
+            && state.probe == Some(entry.seq)
+        {
+            return false;
+        }
+        let outcome = accepted.outcome.clone();
+        self.dequeue(index, now);
+        self.finish(index, outcome, now);
+        true
+    }
+
+    fn dedup_id(&self, index: usize) -> Option<DedupId> {
+        let dedup = self.dedup.as_ref()?;
+        let entry = &self.entries[index];
+        // The route repeats this message on purpose, and the cache has it as delivered.
+        if entry.has_overtaken {
+            return None;
+        }
+        dedup.id(&entry.envelope)
+    }
+
+    /// Filters a duplicate of a delivered message, or delays a duplicate of one in flight. Returns
+    /// whether it did either.
+    fn withhold_duplicate(&mut self, index: usize, id: DedupId, now: Instant) -> bool {
+        let Some(dedup) = &mut self.dedup else {
+            return false;
+        };
+        if dedup.is_delivered(id, now) {
+            self.counters.duplicates_suppressed += 1;
+            self.dequeue(index, now);
+            self.finish(index, Outcome::Filtered, now);
+            return true;
+        }
+        if !dedup.is_in_flight(id) {
+            return false;
+        }
+        let key = self.entries[index].key;
+        let state = self.key_state(key);
+        // The other copy has another key or is exempt from the limits, so this key cannot wait for
+        // it. A duplicate is preferred to a loss.
+        if state.in_flight == 0 {
+            return false;
+        }
+        // This copy is needed only if the one in flight fails.
+        state.awaits_in_flight = true;
+        self.refresh_key(key, now);
+        true
+    }
+
+    /// Returns whether a suspected poison message has to wait. It is sent alone, so that another
+    /// connection loss can be attributed to it.
+    fn waits_for_empty_window(&self, index: usize) -> bool {
+        self.entries[index].is_suspect() && !self.window.is_empty()
+    }
+
+    /// Marks an entry as in flight. `leave_sink` is the inverse.
+    fn start_delivery(
+        &mut self,
+        index: usize,
+        dedup_id: Option<DedupId>,
+        now: Instant,
+    ) -> Delivery {
+        if let Some(dedup) = &mut self.dedup
+            && let Some(id) = dedup_id
+        {
+            dedup.record_sent(id);
+        }
+        self.link(index);
+        let entry = &mut self.entries[index];
+        let serial = self.window.add(entry.is_suspect());
+        entry.state = State::InFlight {
+            serial,
+            epoch: self.epoch,
+            dedup_id,
+        };
+        entry.sent_at = Some(now);
+        if entry.may_have_arrived || entry.accepted.is_some() {
+            self.counters.duplicates_possible += 1;
+            entry.may_have_arrived = false;
+            entry.accepted = None;
+        }
+        Delivery {
+            id: DeliveryId { serial, index },
+            envelope: Arc::clone(&entry.envelope),
+            key: entry.key,
+            attempt: entry.attempts,
+            deadline: entry.deadline,
         }
     }
 
-    fn acquire_permit(&mut self, now: Instant) -> bool {
-        let tenant = self.settings.tenant_rate.as_deref();
-        if self.rate.is_none() && tenant.is_none() {
-            return true;
+    /// Takes a message that is now in flight out of its queue, and counts it for its key.
+    fn dequeue_sent(&mut self, candidate: Candidate, now: Instant) {
+        let entry = &self.entries[candidate.index];
+        let key = entry.key;
+        if !candidate.is_in_key_queue {
+            self.ready.pop_front();
         }
-        while self.permit.wait_until(now).is_none() {
-            self.permit = match self.permit {
-                Permit::None => Permit::Route(self.rate.as_ref().map_or(now, |r| r.reserve(now))),
-                Permit::Route(_) => Permit::Tenant(tenant.map_or(now, |rate| rate.reserve(now))),
-                Permit::Tenant(_) => {
-                    self.permit = Permit::None;
-                    return true;
-                }
-            };
+        let has_state = !self.keys.states.is_empty() && self.keys.states.contains_key(&key);
+        if !has_state && !self.is_one_in_flight_per_key() {
+            return;
         }
-        // Waiting for the rate limit is not a stall of the destination.
-        self.clock.sink_active(now);
-        false
+        // `key_state` would scan all entries, and count this one a second time.
+        let state = self.keys.states.entry(key).or_default();
+        if candidate.is_in_key_queue {
+            state.queue.remove(entry.seq);
+            state.probe = None;
+        }
+        state.in_flight += 1;
+        self.refresh_key(key, now);
     }
 }

@@ -36,9 +36,14 @@ impl RouteCore {
         let is_draining = self.phase == Phase::Draining;
         let unanswered = self.unanswered_keys(now);
         let any_blocking = can_spool
-            && (self.mark_blocking_keys(now) || self.exempt_count > 0 || !unanswered.is_empty());
-        let any_source_spools =
-            can_spool && self.sources.iter().any(|(_, s)| s.options.spool_when_slow);
+            && (self.mark_blocking_keys(now)
+                || self.window.exempt_count() > 0
+                || !unanswered.is_empty());
+        let any_source_spools = can_spool
+            && self
+                .sources
+                .iter()
+                .any(|source| source.options.spool_when_slow);
         if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
             return;
         }
@@ -100,6 +105,7 @@ impl RouteCore {
 
     /// Returns whether a key is waiting and may be blocking the messages of other keys.
     fn may_block_others(&self, key: &KeyState, now: Instant) -> bool {
+        // Without a connection, no other key could be delivered either.
         if !self.is_connected() {
             return false;
         }
@@ -148,7 +154,7 @@ impl RouteCore {
     /// Returns the keys with a message that the destination has left unanswered while it accepted
     /// later ones, if that holds back the source's acknowledgements.
     fn unanswered_keys(&self, now: Instant) -> BTreeSet<u64> {
-        if !self.settings.acks_in_order || !self.settings.can_spool || self.in_flight == 0 {
+        if !self.settings.acks_in_order || !self.settings.can_spool || self.window.is_empty() {
             return BTreeSet::new();
         }
         let is_unanswered = |entry: &&Entry| {
@@ -205,11 +211,10 @@ impl RouteCore {
 
     /// Returns whether the next message of a source or of the spool does not fit into memory.
     pub(super) fn is_full(&self) -> bool {
-        let next_in_backlog = self.blocked.front();
-        let next_in_backlog = next_in_backlog.and_then(|id| self.sources[*id].backlog.front());
+        let next_in_backlog = self.sources.peek();
         let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
         let next = next_in_backlog
-            .map(|message| message.size)
+            .map(|(message, _)| message.size)
             .into_iter()
             .chain(unread)
             .max();

@@ -143,6 +143,49 @@ impl KeyState {
         queued.into_iter().chain(skipped).min()
     }
 
+    /// Clears the limits that no longer apply, and a probe whose message is gone.
+    fn clear_ended_limits(&mut self, now: Instant) {
+        self.serial_until.take_if(|until| *until <= now);
+        if self.in_flight == 0 {
+            self.awaits_in_flight = false;
+            let oldest = self.first_seq();
+            self.overtaken
+                .take_if(|later| oldest.is_none_or(|seq| seq > later.seq));
+        }
+        if let Some(seq) = self.probe
+            && self.queue.get(seq).is_none()
+            && !self.skipped.contains(&seq)
+        {
+            self.probe = None;
+        }
+    }
+
+    /// Returns whether the key may send only while it has no message in flight.
+    const fn is_limited_to_one(&self) -> bool {
+        self.awaits_in_flight
+            || self.wait.is_some()
+            || self.overtaken.is_some()
+            || self.serial_until.is_some()
+    }
+
+    /// Returns the sequence number of the oldest waiting message, unless it is only in the spool.
+    fn first_in_memory(&self) -> Option<u64> {
+        let (seq, _) = self.queue.front()?;
+        let is_oldest = self.skipped.first().is_none_or(|skipped| seq < *skipped);
+        is_oldest.then_some(seq)
+    }
+
+    /// Returns the skipped row that the spool reader should fetch next.
+    fn needed_row(&self) -> Option<u64> {
+        let first_skipped = *self.skipped.first()?;
+        // A key in backoff needs only its first message and its probe in memory.
+        let can_refill = self.wait.is_none() && self.queue.len() < REFILL_BELOW;
+        if can_refill || self.first_in_memory().is_none() {
+            return Some(first_skipped);
+        }
+        self.probe.filter(|seq| self.skipped.contains(seq))
+    }
+
     /// Returns the entry that the key sends next.
     pub(super) fn next_index(&self) -> Option<usize> {
         let probe = self.probe.and_then(|seq| self.queue.get(seq));
@@ -186,9 +229,11 @@ impl RouteCore {
 
     /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
     pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
-        self.keys.other_keys_delivering &= !self.keys.states.is_empty();
+        if self.keys.states.is_empty() {
+            self.keys.other_keys_delivering = false;
+        }
         let entries = &self.entries;
-        let total = self.in_flight;
+        let total = self.window.in_flight();
         self.keys.states.entry(key).or_insert_with(|| {
             let in_flight = entries.iter().map(|(_, entry)| entry);
             let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
@@ -204,7 +249,7 @@ impl RouteCore {
 
     /// Updates the indexes for a key, and removes its state if it is no longer needed.
     pub(super) fn refresh_key(&mut self, key: u64, now: Instant) {
-        let strict = self.is_one_in_flight_per_key();
+        let is_one_per_key = self.is_one_in_flight_per_key();
         let Keys {
             states,
             runnable,
@@ -215,58 +260,35 @@ impl RouteCore {
         let Some(state) = states.get_mut(&key) else {
             return;
         };
-        state.awaits_in_flight &= state.in_flight > 0;
-        state.serial_until.take_if(|until| *until <= now);
-        let oldest = state.first_seq();
-        let is_passed = |later: &mut Overtaking| oldest.is_none_or(|seq| seq > later.seq);
-        if state.in_flight == 0 {
-            state.overtaken.take_if(is_passed);
-        }
-        let probe_in_memory = state.probe.filter(|seq| state.queue.get(*seq).is_some());
-        let probe_on_disk = state.probe.filter(|seq| state.skipped.contains(seq));
-        state.probe = probe_in_memory.or(probe_on_disk);
+        state.clear_ended_limits(now);
+        let is_blocked = state.in_flight > 0 && (is_one_per_key || state.is_limited_to_one());
+        let is_idle = state.queue.is_empty() && state.skipped.is_empty() && !is_blocked;
+        let is_unused = is_idle && state.serial_until.is_none();
         let backoff = state.wait.as_ref().map(|wait| wait.until);
         let backoff = backoff.filter(|until| *until > now);
-        let is_limited = strict
-            || state.awaits_in_flight
-            || state.wait.is_some()
-            || state.overtaken.is_some()
-            || state.serial_until.is_some();
-        let is_blocked = is_limited && state.in_flight > 0;
 
-        let first_skipped = state.skipped.first().copied();
-        let first = state.queue.front().map(|(seq, _)| seq);
-        let first = first.filter(|seq| first_skipped.is_none_or(|skipped| *seq < skipped));
-        let can_refill = state.wait.is_none() && state.queue.len() < REFILL_BELOW;
-        let is_idle = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
-        let is_unused = is_idle && state.serial_until.is_none();
+        let has_probe = state
+            .probe
+            .is_some_and(|seq| state.queue.get(seq).is_some());
+        let may_send = !is_blocked && (backoff.is_none() || has_probe);
+        let sendable = if may_send {
+            state.first_in_memory()
+        } else {
+            None
+        };
+        reindex(runnable, key, &mut state.runnable, sendable);
+        let needed = state.needed_row();
+        reindex(needs_refill, key, &mut state.needs_refill, needed);
+        if is_unused {
+            reindex(timers, key, &mut state.timer, None);
+            states.remove(&key);
+            return;
+        }
+        let timer = backoff.or(state.serial_until);
+        reindex(timers, key, &mut state.timer, timer);
         if is_idle {
             state.wait = None;
             state.evidence = None;
-        }
-
-        let is_backing_off = backoff.is_some() && probe_in_memory.is_none();
-        let sendable = if is_backing_off || is_blocked {
-            None
-        } else {
-            first
-        };
-        reindex(runnable, key, &mut state.runnable, sendable);
-        let needed = if first.is_none() || can_refill {
-            first_skipped
-        } else {
-            None
-        };
-        let needed = needed.or(probe_on_disk);
-        reindex(needs_refill, key, &mut state.needs_refill, needed);
-        let timer = if is_unused {
-            None
-        } else {
-            backoff.or(state.serial_until)
-        };
-        reindex(timers, key, &mut state.timer, timer);
-        if is_unused {
-            states.remove(&key);
         }
     }
 
@@ -280,7 +302,9 @@ impl RouteCore {
             None => self.ready.insert(seq, index),
             Some(state) => {
                 state.queue.insert(seq, index);
-                state.has_rows &= entry.row != Row::None;
+                if entry.row == Row::None {
+                    state.has_rows = false;
+                }
                 self.refresh_key(key, now);
             }
         }

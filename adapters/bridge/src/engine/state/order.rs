@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::{Entry, RouteCore};
@@ -23,6 +24,25 @@ use crate::message::outcome::Outcome;
 /// How long a message in flight can defer the confirmations of later ones. A destination that takes
 /// longer is probably waiting for a slow consumer.
 const DEFER_FOR: Duration = Duration::from_secs(1);
+
+/// The per-key lists of messages in flight. Their links are in each entry's [`SendOrder`].
+#[derive(Debug, Default)]
+pub(super) struct SendLists {
+    /// The last entry of each key's list.
+    tails: FxHashMap<u64, usize>,
+    /// Set whenever a confirmation is deferred, and cleared by a tick that finds none.
+    has_deferred: bool,
+}
+
+impl SendLists {
+    pub(super) const fn has_deferred(&self) -> bool {
+        self.has_deferred
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.tails.clear();
+    }
+}
 
 /// The neighbours of an entry among the messages of its key that are in flight.
 #[derive(Debug, Default, Clone, Copy)]
@@ -65,7 +85,7 @@ impl RouteCore {
             return;
         }
         let entry = &mut self.entries[index];
-        let previous = self.last_sent.insert(entry.key, index);
+        let previous = self.send_lists.tails.insert(entry.key, index);
         entry.order = SendOrder {
             previous,
             next: None,
@@ -89,9 +109,15 @@ impl RouteCore {
         }
         match (order.next, order.previous) {
             (Some(next), previous) => self.entries[next].order.previous = previous,
-            (None, Some(previous)) => drop(self.last_sent.insert(key, previous)),
-            (None, None) => drop(self.last_sent.remove(&key)),
+            (None, Some(previous)) => drop(self.send_lists.tails.insert(key, previous)),
+            (None, None) => drop(self.send_lists.tails.remove(&key)),
         }
+    }
+
+    /// Keeps a confirmation until the earlier messages of its key have their outcomes.
+    pub(super) fn defer_confirmation(&mut self, index: usize, outcome: Outcome, now: Instant) {
+        self.entries[index].accepted = Some(Box::new(Confirmation { outcome, at: now }));
+        self.send_lists.has_deferred = true;
     }
 
     /// Handles the deferred confirmations from `next` on, if no message before them is in flight.
@@ -107,10 +133,11 @@ impl RouteCore {
 
     /// Handles the confirmations that have been deferred for too long.
     pub(super) fn end_deferrals(&mut self, now: Instant) {
-        if !std::mem::take(&mut self.has_deferred) {
+        if !std::mem::take(&mut self.send_lists.has_deferred) {
             return;
         }
         let deferred_at = |entry: &Entry| {
+            // A queued entry can have a confirmation too, but that one has no time limit.
             if !entry.order.is_linked {
                 return None;
             }
@@ -120,11 +147,12 @@ impl RouteCore {
             match self.entries.get(index).and_then(deferred_at) {
                 Some(at) if at + DEFER_FOR <= now => {}
                 Some(_) => {
-                    self.has_deferred = true;
+                    self.send_lists.has_deferred = true;
                     continue;
                 }
                 None => continue,
             }
+            // Stop waiting for the unanswered messages, and find the first confirmed one.
             while let Some(previous) = self.entries[index].order.previous {
                 match self.entries[previous].accepted {
                     Some(_) => index = previous,
@@ -151,6 +179,8 @@ impl RouteCore {
         let Some(state) = self.keys.states.get_mut(&key) else {
             return;
         };
+        // Later messages that arrived before this one lose their confirmations and are sent
+        // again, so that the newest arrives last.
         let overtaken = state.overtaken.take();
         if let Some(overtaken) = overtaken {
             for later in state.queue.range(seq..=overtaken.seq) {

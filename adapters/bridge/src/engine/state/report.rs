@@ -100,9 +100,8 @@ impl RouteCore {
             }
             if !settings.interval.is_zero() {
                 let entries = &self.entries;
-                let is_live = |(seq, index): &(u64, usize)| {
-                    entries.get(*index).is_some_and(|entry| entry.seq == *seq)
-                };
+                let is_live =
+                    |(seq, index): &(u64, usize)| entries.get_live(*seq, *index).is_some();
                 state.forwarded.retain(is_live);
                 state.forwarded.push((seq, index));
             }
@@ -148,15 +147,17 @@ impl RouteCore {
             // After a crash, the spool is sent before what the source redelivers. The earlier messages
             // need rows too, or one of them would arrive last.
             for (seq, index) in needs_rows {
-                let entry = self.entries.get(index);
-                if entry.is_some_and(|entry| entry.seq == seq && self.may_get_row(entry)) {
+                let entry = self.entries.get_live(seq, index);
+                if entry.is_some_and(|entry| self.may_get_row(entry)) {
                     self.entries[index].has_row_for_report = true;
                     self.request_row(index);
                 }
             }
         }
-        while self.reports.held_bytes > self.settings.buffer_bytes && self.release_first(None, now)
-        {
+        while self.reports.held_bytes > self.settings.buffer_bytes {
+            if !self.release_first(None, now) {
+                break;
+            }
         }
     }
 
@@ -191,12 +192,14 @@ impl RouteCore {
 
     /// Releases the entry whose wait ends first, unless that is after `limit`.
     fn release_first(&mut self, limit: Option<Instant>, now: Instant) -> bool {
-        let first = self.reports.held.first_key_value();
-        let first = first.filter(|((until, _), _)| limit.is_none_or(|limit| *until <= limit));
-        let topic = first.map(|(_, topic)| *topic);
-        topic
-            .inspect(|topic| self.release_held(*topic, now))
-            .is_some()
+        let Some((&(until, _), &topic)) = self.reports.held.first_key_value() else {
+            return false;
+        };
+        if limit.is_some_and(|limit| until > limit) {
+            return false;
+        }
+        self.release_held(topic, now);
+        true
     }
 
     /// Releases the entries whose wait ends by `limit`, or all.
@@ -210,6 +213,7 @@ impl RouteCore {
     }
 
     fn suppress(&mut self, index: usize, now: Instant) {
+        // `forget_value` ignores a held entry, so the topic keeps its last forwarded value.
         self.entries[index].state = State::Held;
         self.finish(index, Outcome::Filtered, now);
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::keys::Queue;
-use super::{DeadLetterStep, Entry, PendingMessage, Phase, RouteCore, Row, State};
+use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::store::{
@@ -211,7 +211,7 @@ impl RouteCore {
         (may_retry && spool.appending.is_none() && !spool.unwritten.is_empty())
             || (may_use && self.can_remove())
             || (may_use && self.next_read().is_some())
-            || (!self.dead_letters.is_empty() && self.next_dead_letter().is_some())
+            || self.dead_letters.has_writes()
     }
 
     /// Returns the next operation for the store.
@@ -235,7 +235,7 @@ impl RouteCore {
             while rows.len() < limit
                 && let Some((seq, index)) = self.spool.unwritten.pop_first()
             {
-                if let Some(entry) = self.entries.get(index).filter(|entry| entry.seq == seq) {
+                if let Some(entry) = self.entries.get_live(seq, index) {
                     batch.push((seq, index));
                     rows.push((seq, Arc::clone(&entry.envelope)));
                 }
@@ -245,24 +245,12 @@ impl RouteCore {
                 return Some(StoreRequest::Append(rows));
             }
         }
-        if let Some(rows) = self.next_read()
-            && may_use
-        {
+        if may_use && let Some(rows) = self.next_read() {
             self.spool.reading = Reading::Busy(rows.clone());
             return Some(StoreRequest::Read(rows));
         }
-        if let Some(seq) = self.next_dead_letter() {
-            let pending = self.dead_letters.get_mut(&seq)?;
-            pending.step = match pending.step {
-                DeadLetterStep::New => DeadLetterStep::Writing,
-                DeadLetterStep::Writing
-                | DeadLetterStep::Refused
-                | DeadLetterStep::Rewriting
-                | DeadLetterStep::Halted => DeadLetterStep::Rewriting,
-            };
-            return Some(StoreRequest::DeadLetter(seq, pending.letter.clone()));
-        }
-        None
+        let (seq, letter) = self.dead_letters.start_write()?;
+        Some(StoreRequest::DeadLetter(seq, letter))
     }
 
     /// Returns whether finished rows can be removed now. A row is not removed while a write that
@@ -272,23 +260,8 @@ impl RouteCore {
         if spool.finished.is_empty() || spool.removing.is_some() {
             return false;
         }
-        let is_gone = |&(seq, index): &(u64, usize)| {
-            self.entries.get(index).is_none_or(|entry| entry.seq != seq)
-        };
+        let is_gone = |&(seq, index): &(u64, usize)| self.entries.get_live(seq, index).is_none();
         !spool.appending.iter().flatten().any(is_gone)
-    }
-
-    fn next_dead_letter(&self) -> Option<u64> {
-        let is_due = |step| match step {
-            DeadLetterStep::New => true,
-            DeadLetterStep::Refused => self.dead_letters_retry_at.is_none(),
-            DeadLetterStep::Writing | DeadLetterStep::Rewriting | DeadLetterStep::Halted => false,
-        };
-        let due = self
-            .dead_letters
-            .iter()
-            .find(|(_, letter)| is_due(letter.step));
-        due.map(|(seq, _)| *seq)
     }
 
     /// Returns the mean payload size of the rows on disk, at least 1.
@@ -307,17 +280,18 @@ impl RouteCore {
             Reading::Rewound => spool.is_flushed(),
             Reading::Busy(_) | Reading::Removing(..) | Reading::Stale => false,
         };
-        let is_wanted = self.phase == Phase::Running && !self.paused && self.is_connected();
+        let is_wanted =
+            self.phase == Phase::Running && !self.controls.paused && self.is_connected();
         if !is_idle || !is_wanted || self.spool_locks > 0 {
             return None;
         }
-        let used = self.bytes - spool.spilling_bytes - self.exempt_bytes - self.reports.held_bytes;
+        let used = self.buffered_bytes();
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
-        let limit = self
-            .free_slots()
-            .min(fitting)
-            .min(READ_ROWS)
-            .max(usize::from(used == 0));
+        let mut limit = self.free_slots().min(fitting).min(READ_ROWS);
+        // An empty route reads a row even if it is larger than the buffer.
+        if used == 0 {
+            limit = limit.max(1);
+        }
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
         for (first, key) in &self.keys.needs_refill {
             let state = self.keys.states.get(key)?;
@@ -325,8 +299,10 @@ impl RouteCore {
                 return Some(Rows::List(vec![*first]));
             }
             let is_stuck = state.queue.front().is_none_or(|(seq, _)| seq > *first);
-            let limit = if state.wait.is_some() { 1 } else { limit };
-            let limit = limit.max(usize::from(is_stuck && state.in_flight == 0));
+            let mut limit = if state.wait.is_some() { 1 } else { limit };
+            if is_stuck && state.in_flight == 0 {
+                limit = limit.max(1);
+            }
             if limit > 0 {
                 return Some(Rows::List(
                     state.skipped.iter().copied().take(limit).collect(),
@@ -368,7 +344,8 @@ impl RouteCore {
             return self.spool.fail(now);
         }
         for (seq, index) in batch {
-            if self.entries.get(index).is_none_or(|entry| entry.seq != seq) {
+            // The message finished during the write, and `finish` has queued the row for removal.
+            if self.entries.get_live(seq, index).is_none() {
                 continue;
             }
             self.record_event(index, SpanEvent::Spooled);
@@ -395,7 +372,7 @@ impl RouteCore {
 
     fn can_promote(&self, size: usize) -> bool {
         self.phase == Phase::Running
-            && !self.paused
+            && !self.controls.paused
             && self.is_connected()
             && self.has_capacity(size)
     }
@@ -427,7 +404,7 @@ impl RouteCore {
 
     /// Drops an entry from memory, leaving only its row in the spool.
     pub(super) fn unload(&mut self, index: usize) {
-        let entry = self.remove(index);
+        let entry = self.entries.remove(index);
         if self.spool.messages == 0 {
             self.spool.oldest = entry.envelope.received_at;
         }
@@ -481,19 +458,20 @@ impl RouteCore {
         let mut owner = None;
         match requested {
             Rows::Range(range, limit) => {
-                let last = if rows.len() >= *limit {
-                    rows.last()
-                } else {
-                    None
+                self.spool.cursor = match rows.last() {
+                    // The read stopped at its limit, so the range may have more rows.
+                    Some(last) if rows.len() >= *limit => last.seq + 1,
+                    Some(_) | None => range.end,
                 };
-                self.spool.cursor = last.map_or(range.end, |row| row.seq + 1);
             }
             Rows::List(seqs) => {
                 lost = seqs.len().saturating_sub(rows.len()) as u64;
                 let mut states = self.keys.states.iter_mut();
                 if let Some((key, state)) = states.find(|(_, s)| s.skipped.contains(&seqs[0])) {
                     for seq in seqs {
-                        self.keys.skipped -= usize::from(state.skipped.remove(seq));
+                        if state.skipped.remove(seq) {
+                            self.keys.skipped -= 1;
+                        }
                     }
                     owner = Some(*key);
                 }
@@ -526,6 +504,12 @@ impl RouteCore {
         if let Some(key) = owner {
             self.refresh_key(key, now);
         }
+        self.count_lost_rows(lost);
+    }
+
+    /// Counts rows that were missing or unreadable as dropped.
+    fn count_lost_rows(&mut self, lost: u64) {
+        // With nothing left to read, every message that still counts as spooled is missing.
         let is_exhausted = self.spool.cursor == self.next_seq && self.keys.skipped == 0;
         let lost = if is_exhausted {
             self.spool.messages

@@ -37,17 +37,47 @@ impl Status {
     }
 }
 
+/// The latest input, delivery and failure of a route.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    last_input: Option<Instant>,
+    last_delivery: Option<Instant>,
+    last_failure: Option<(Instant, Reason)>,
+}
+
+impl Activity {
+    pub(super) const fn record_input(&mut self, now: Instant) {
+        self.last_input = Some(now);
+    }
+
+    pub(super) const fn record_delivery(&mut self, now: Instant) {
+        self.last_delivery = Some(now);
+    }
+
+    pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) {
+        self.last_failure = Some((now, reason));
+    }
+
+    /// Returns the last failure, while the route counts as failing because of it.
+    pub(super) fn current_failure(&self, now: Instant) -> Option<&(Instant, Reason)> {
+        let failure @ (at, _) = self.last_failure.as_ref()?;
+        let has_recovered = self.last_delivery.is_some_and(|delivery| delivery > *at);
+        let lasts = if has_recovered { RECENT } else { FAILING };
+        (now < *at + lasts).then_some(failure)
+    }
+}
+
 impl RouteCore {
     /// Returns the status. `source` is the source's connection state and the time at which it
     /// began.
     pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {
         use RouteState::{Blocked, Broken, Failing, Flowing, Idle, Paused, Retrying};
 
-        if self.paused {
+        if self.controls.paused {
             return Status::new(Paused, "paused by an operator", None);
         }
         if self.halted {
-            let (since, error) = self.last_failure.clone().unzip();
+            let (since, error) = self.activity.last_failure.clone().unzip();
             let reason = format!(
                 "stopped at an undeliverable message ({}); retry it with `routes dead replay`",
                 error.unwrap_or_default()
@@ -67,10 +97,10 @@ impl RouteCore {
             ((ConnectionState::Connected, _), (ConnectionState::Connected, _)) => {}
         }
         let oldest = self.oldest();
-        if let Some(reason) = self.hold {
+        if let Some(reason) = self.controls.hold {
             return Status::new(Blocked, reason, oldest);
         }
-        if self.are_dead_letters_full() {
+        if self.dead_letters.is_store_full() {
             return Status::new(Blocked, "the dead-letter queue is full", oldest);
         }
         if self.spool.is_failing() {
@@ -80,7 +110,7 @@ impl RouteCore {
         let waits = self.keys.states.values();
         let waits = waits.filter_map(|key| key.wait.as_ref());
         let newest = waits.clone().max_by_key(|wait| wait.failed_at);
-        if let Some((failed_at, reason)) = self.current_failure(now) {
+        if let Some((failed_at, reason)) = self.activity.current_failure(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
             if newer.is_none() || now < *failed_at + RECENT {
                 let reason = newer.map_or(reason, |wait| &wait.reason);
@@ -99,7 +129,7 @@ impl RouteCore {
             return Status::new(state, wait.reason.clone(), since);
         }
         let active_at = self.clock.active_at;
-        if active_at + self.settings.unresponsive_after <= now && self.in_flight > 0 {
+        if active_at + self.settings.unresponsive_after <= now && !self.window.is_empty() {
             let reason = "the destination has not acknowledged the messages in flight";
             return Status::new(Blocked, reason, Some(active_at));
         }
@@ -107,23 +137,17 @@ impl RouteCore {
             let reason = "the destination is not accepting messages";
             return Status::new(Blocked, reason, Some(active_at));
         }
-        if !self.blocked.is_empty() {
+        if self.sources.has_backlog() {
             let reason = "the buffer is full; applying backpressure to the source";
             return Status::new(Blocked, reason, oldest);
         }
-        let last = self.last_input.max(self.last_delivery);
+        let last = self.activity.last_input.max(self.activity.last_delivery);
         let is_busy = oldest.is_some() || last.is_some_and(|at| now < at + RECENT);
         Status {
             state: if is_busy { Flowing } else { Idle },
             reason: None,
             since: None,
         }
-    }
-
-    pub(super) fn current_failure(&self, now: Instant) -> Option<&(Instant, Reason)> {
-        let failure @ (at, _) = self.last_failure.as_ref()?;
-        let has_recovered = self.last_delivery.is_some_and(|delivery| delivery > *at);
-        (now < *at + if has_recovered { RECENT } else { FAILING }).then_some(failure)
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.
@@ -139,6 +163,6 @@ impl RouteCore {
     }
 
     pub(crate) fn blocked_sources(&self) -> usize {
-        self.blocked.len()
+        self.sources.blocked().len()
     }
 }

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Entry, Phase, RouteCore, Source, State};
+use super::sources::Source;
+use super::{Entry, Phase, RouteCore, State};
 use crate::engine::settings::Overflow;
 use crate::message::outcome::{DropCause, Outcome};
 
 /// The interval of the periodic checks. They run only while the route holds messages.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// How long a new sink waits for the outcomes of the sink that it replaces.
-pub(super) const HANDOVER: Duration = Duration::from_secs(10);
 /// A sink that receives and completes no message for this long is stalled rather than slow.
 pub(super) const SINK_IDLE: Duration = Duration::from_secs(2);
 /// How long the destination may be disconnected before the route suspends its sources.
@@ -91,10 +90,10 @@ impl RouteCore {
         let timers = [
             self.next_tick,
             self.keys.timers.first().map(|(at, _)| *at),
-            self.permit.wait_until(now),
+            self.throttle.wait_until(now),
             self.reports.held.first_key_value().map(|((at, _), _)| *at),
             self.spool.retry_at,
-            self.dead_letters_retry_at,
+            self.dead_letters.poll_timeout(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -108,7 +107,7 @@ impl RouteCore {
         }
         self.release_reports(Some(now), now);
         self.spool.retry_at.take_if(|at| *at <= now);
-        self.dead_letters_retry_at.take_if(|at| *at <= now);
+        self.dead_letters.handle_timeout(now);
         if self.next_tick.take_if(|at| *at <= now).is_some() {
             self.tick(now);
         }
@@ -122,7 +121,7 @@ impl RouteCore {
     }
 
     fn tick(&mut self, now: Instant) {
-        if self.handover.is_some_and(|(_, until)| until <= now) {
+        if self.window.is_handover_overdue(now) {
             self.abandon_deliveries(self.epoch - 1, now);
         }
         self.end_deferrals(now);
@@ -149,7 +148,7 @@ impl RouteCore {
         if now <= self.clock.updated_at {
             return;
         }
-        if self.in_flight == 0 && self.next_queued().is_none() {
+        if self.window.is_empty() && self.next_queued().is_none() {
             self.clock.active_at = now;
         }
         let from = std::mem::replace(&mut self.clock.updated_at, now);
@@ -234,11 +233,13 @@ impl RouteCore {
         if is_down && !self.outage.was_suspended && !self.consumes_during_outage() {
             return self.set_suspension(Some(Suspension::Disconnected));
         }
-        let has_messages =
-            |(_, source): (_, &Source)| source.entries > 0 || !source.backlog.is_empty();
+        let has_messages = |source: &Source| source.entries > 0 || !source.backlog.is_empty();
         if self.entries.is_empty() || !self.sources.iter().any(has_messages) {
             self.outage.stuck_since = None;
-        } else if *self.outage.stuck_since.get_or_insert(now) + STALLED_AFTER <= now {
+            return;
+        }
+        let stuck_since = *self.outage.stuck_since.get_or_insert(now);
+        if stuck_since + STALLED_AFTER <= now {
             if !self.is_connected() {
                 return self.set_suspension(Some(Suspension::Disconnected));
             }
@@ -266,6 +267,6 @@ impl RouteCore {
         self.outage.was_suspended |= suspension.is_some();
         self.outage.stuck_since = None;
         self.outage.suspension = suspension;
-        self.notify_all();
+        self.sources.notify_all();
     }
 }

@@ -1,0 +1,109 @@
+//! The messages and requests that a route holds in memory, with their total size.
+
+use std::ops::{Index, IndexMut};
+
+use slab::Slab;
+
+use super::{Entry, SourceId};
+
+/// The messages in memory. The index of a removed entry is reused.
+#[derive(Debug, Default)]
+pub(super) struct Entries {
+    slab: Slab<Entry>,
+    /// The sum of all `Entry::size`.
+    bytes: usize,
+}
+
+impl Entries {
+    #[inline]
+    pub(super) fn insert(&mut self, entry: Entry) -> usize {
+        self.bytes += entry.size;
+        self.slab.insert(entry)
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, index: usize) -> Entry {
+        let entry = self.slab.remove(index);
+        self.bytes -= entry.size;
+        entry
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<&Entry> {
+        self.slab.get(index)
+    }
+
+    /// Returns the entry at `index` if it is still the message `seq`. Use this for an index that
+    /// was kept while the message could finish.
+    pub(super) fn get_live(&self, seq: u64, index: usize) -> Option<&Entry> {
+        self.slab.get(index).filter(|entry| entry.seq == seq)
+    }
+
+    pub(super) fn iter(&self) -> slab::Iter<'_, Entry> {
+        self.slab.iter()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slab.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slab.is_empty()
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Clears the references to a removed source, whose ID will be reused.
+    pub(super) fn detach_source(&mut self, id: SourceId) {
+        for (_, entry) in &mut self.slab {
+            entry.source.take_if(|(source, _)| *source == id);
+        }
+    }
+}
+
+impl Index<usize> for Entries {
+    type Output = Entry;
+
+    #[inline]
+    fn index(&self, index: usize) -> &Entry {
+        &self.slab[index]
+    }
+}
+
+impl IndexMut<usize> for Entries {
+    #[inline]
+    fn index_mut(&mut self, index: usize) -> &mut Entry {
+        &mut self.slab[index]
+    }
+}
+
+/// The requests that were admitted and have not finished.
+///
+/// A request also has an entry during each attempt. The route's usage is therefore the larger of
+/// these totals and those of [`Entries`], not their sum.
+#[derive(Debug, Default)]
+pub(super) struct OpenRequests {
+    count: usize,
+    bytes: usize,
+}
+
+impl OpenRequests {
+    pub(super) const fn add(&mut self, size: usize) {
+        self.count += 1;
+        self.bytes += size;
+    }
+
+    pub(super) const fn remove(&mut self, size: usize) {
+        self.count -= 1;
+        self.bytes -= size;
+    }
+
+    pub(super) const fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

@@ -1,0 +1,170 @@
+//! Sends undeliverable messages to the route's dead-letter target.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tracing::{error, warn};
+
+use super::dead_letters::PendingDeadLetter;
+use super::{OutcomeClass, RouteCore, Row, State, classify};
+use crate::engine::SpanEvent;
+use crate::engine::ack::AckAction;
+use crate::engine::settings::DeadLetterTarget;
+use crate::engine::store::{DeadLetter, StoreUnavailable};
+use crate::message::outcome::{DropCause, Outcome, Reason};
+
+impl RouteCore {
+    /// Finishes or dead-letters a message that the filter or the source's adapter has rejected.
+    pub(super) fn finish_unsent(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Reason,
+        now: Instant,
+    ) {
+        match classify(&outcome) {
+            OutcomeClass::Rejected(DropCause::QueueFull)
+            | OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::Unavailable
+            | OutcomeClass::NoSubscriber
+            | OutcomeClass::Indeterminate
+            | OutcomeClass::Uncertain => self.finish(index, outcome, now),
+            OutcomeClass::Rejected(cause) => self.reject(index, outcome, cause, reason, now),
+        }
+    }
+
+    /// Sends a message that is in no queue to the route's dead-letter target.
+    pub(super) fn reject(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        cause: DropCause,
+        reason: Reason,
+        now: Instant,
+    ) {
+        // The destination already has this message, and `finish` counts it as delivered.
+        if self.entries[index].accepted.is_some() {
+            return self.finish(index, outcome, now);
+        }
+        self.record_event(index, SpanEvent::Failed(&reason));
+        self.note_failure(reason.clone(), now);
+        let entry = &self.entries[index];
+        let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
+        if entry.envelope.at_most_once || timed_out {
+            return self.finish(index, outcome, now);
+        }
+        // A replayed message has no broker that could keep it.
+        let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
+        let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
+        match self.settings.dead_letter {
+            DeadLetterTarget::Source if can_return => {
+                let outcome = Outcome::DeadLettered(cause);
+                self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
+                self.finish(index, outcome, now);
+            }
+            // The source is about to redeliver the message, and it can be rejected then.
+            DeadLetterTarget::Source if entry.recalled => {
+                self.finish(index, Outcome::Unavailable, now);
+            }
+            DeadLetterTarget::Source | DeadLetterTarget::Store if self.spool.exists => {
+                self.add_dead_letter(index, cause, reason);
+            }
+            DeadLetterTarget::Source | DeadLetterTarget::Store | DeadLetterTarget::Discard => {
+                self.finish(index, outcome, now);
+            }
+            DeadLetterTarget::Stop => self.halt_at(index, cause, reason, now),
+        }
+    }
+
+    /// Halts the route, and keeps the undeliverable message until `resume`.
+    fn halt_at(&mut self, index: usize, cause: DropCause, reason: Reason, now: Instant) {
+        if !self.halted {
+            self.halted = true;
+            error!(code = "RTE009", route = %self.name, %cause, %reason,
+                "route stopped at an undeliverable message");
+        }
+        let entry = &mut self.entries[index];
+        // The filter or an adapter rejected this message, so it must not be queued for the sink.
+        if entry.sent_at.is_none() && cause != DropCause::Expired {
+            return self.add_dead_letter(index, cause, reason);
+        }
+        // The count and the timeout start over, or the message would halt the route again at once.
+        entry.connection_losses = 0;
+        entry.clock = self.clock.elapsed;
+        let key = entry.key;
+        self.retry(index, None, now);
+        self.refresh_key(key, now);
+    }
+
+    fn add_dead_letter(&mut self, index: usize, cause: DropCause, reason: Reason) {
+        let entry = &mut self.entries[index];
+        entry.state = State::DeadLettering;
+        let letter = DeadLetter {
+            envelope: Arc::clone(&entry.envelope),
+            cause,
+            reason,
+            attempts: entry.attempts,
+            row: (entry.row == Row::Written).then_some(entry.seq),
+        };
+        let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
+        self.dead_letters.insert(entry.seq, index, letter, halts);
+    }
+
+    pub(super) fn note_failure(&mut self, reason: Reason, now: Instant) {
+        if self.activity.current_failure(now).is_none() {
+            warn!(code = "RTE001", route = %self.name, %reason, "destination is rejecting messages");
+        }
+        self.activity.record_failure(reason, now);
+    }
+
+    pub(super) fn dead_letter_written(
+        &mut self,
+        seq: u64,
+        result: Result<(), StoreUnavailable>,
+        now: Instant,
+    ) {
+        let Some(pending) = self.dead_letters.get(seq) else {
+            return;
+        };
+        let index = pending.index;
+        let cause = pending.letter.cause;
+        let entry = &self.entries[index];
+        // A sender that gets no acknowledgements cannot be notified, but must not stop the route
+        // either.
+        let is_unacknowledged = self.settings.at_most_once && !entry.envelope.redeliverable;
+        let can_refuse = entry.row == Row::None && (entry.source.is_some() || is_unacknowledged);
+        let outcome = match result {
+            Ok(()) => Outcome::DeadLettered(cause),
+            Err(_) if can_refuse && self.settings.refuse_when_dead_letters_full => {
+                Outcome::Dropped(DropCause::StoreFull)
+            }
+            Err(_) => {
+                self.dead_letters.retry_later(seq, now);
+                return;
+            }
+        };
+        self.dead_letters.remove(seq);
+        self.note_progress();
+        self.finish(index, outcome, now);
+    }
+
+    /// Resumes a halted route, and retries the message that halted it if possible.
+    pub(crate) fn resume(&mut self, now: Instant) {
+        self.advance_clock(now);
+        self.halted = false;
+        for PendingDeadLetter { index, letter, .. } in self.dead_letters.take_halted() {
+            match letter.cause {
+                // The adapter still has the message and can try again.
+                DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
+                    self.finish(index, Outcome::Unavailable, now);
+                }
+                cause if self.settings.dead_letter == DeadLetterTarget::Stop => {
+                    self.finish(index, Outcome::Dropped(cause), now);
+                }
+                // A reload has configured a dead-letter target.
+                cause => self.reject(index, Outcome::Dropped(cause), cause, letter.reason, now),
+            }
+        }
+    }
+}

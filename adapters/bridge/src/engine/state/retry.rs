@@ -1,0 +1,248 @@
+//! Decides whether and when a failed delivery is retried.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::keys::{RetryWait, WaitCause};
+use super::{Entry, OutcomeClass, RouteCore, Row, classify};
+use crate::engine::SpanEvent;
+use crate::engine::settings::Unroutable;
+use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
+use crate::metrics::RetryCause;
+
+/// A message that was in flight at this many connection losses is sent alone.
+const SUSPECT_AFTER: u32 = 2;
+/// A message is poison once this many connections were lost with it in flight, the last time alone.
+const POISON_AFTER: u32 = 4;
+/// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
+/// because a broken link is then the more likely cause.
+const POISON_AGAIN_AFTER: u32 = 8;
+/// How long a key sends one message at a time after its destination was full.
+const SERIAL_SEND_PERIOD: Duration = Duration::from_secs(5);
+
+impl Entry {
+    /// Returns whether the message is suspected of ending connections.
+    pub(super) const fn is_suspect(&self) -> bool {
+        self.connection_losses >= SUSPECT_AFTER
+    }
+}
+
+impl RouteCore {
+    /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
+    pub(super) fn end_backoff(&mut self, key: u64) {
+        if let Some(state) = self.keys.states.get_mut(&key)
+            && !state.awaits_in_flight
+        {
+            state.wait = None;
+            state.is_spooling = false;
+        }
+    }
+
+    /// Returns whether a failure ends a message that would otherwise be retried.
+    pub(super) fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
+        let envelope = &self.entries[index].envelope;
+        self.settings.pass_through
+            || self.settings.requests.is_some()
+            || (class == OutcomeClass::Indeterminate && self.is_at_most_once(envelope))
+    }
+
+    pub(super) fn handle_failure(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Reason,
+        was_alone: bool,
+        now: Instant,
+    ) {
+        self.record_event(index, SpanEvent::Failed(&reason));
+        let class = classify(&outcome);
+        let entry = &self.entries[index];
+        // A fan-out never waits for one slow subscriber if the message may be lost.
+        let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
+            && self.is_at_most_once(&entry.envelope);
+        if is_lost || self.is_final(index, class) {
+            if self.settings.requests.is_some() && class == OutcomeClass::NoSubscriber {
+                self.note_failure(reason, now);
+            }
+            let outcome = match outcome {
+                Outcome::Uncertain if self.settings.pass_through => outcome,
+                Outcome::Uncertain if self.settings.requests.is_some() => {
+                    Outcome::Refused(Refusal::Rejected)
+                }
+                Outcome::Uncertain => Outcome::Unavailable,
+                outcome => outcome,
+            };
+            return self.finish(index, outcome, now);
+        }
+        match class {
+            OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
+            OutcomeClass::Indeterminate => {
+                self.handle_connection_loss(index, reason, was_alone, now)
+            }
+            OutcomeClass::Uncertain => self.handle_uncertain(index, reason, now),
+            OutcomeClass::Unavailable if outcome == Outcome::Refused(Refusal::QueueFull) => {
+                self.retry(index, Some((WaitCause::QueueFull, reason)), now);
+            }
+            OutcomeClass::Unavailable
+            | OutcomeClass::Delivered
+            | OutcomeClass::Removed
+            | OutcomeClass::Rejected(_) => {
+                self.retry(index, Some((WaitCause::Unavailable, reason)), now);
+            }
+        }
+    }
+
+    /// Applies `on_unroutable`.
+    fn handle_no_subscriber(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Reason,
+        now: Instant,
+    ) {
+        let entry = &self.entries[index];
+        let key = entry.key;
+        // No subscriber is normal for a live publication. But a message that was spooled, or that a
+        // subscriber may have left unacknowledged, waits for one (`docs/delivery.md`).
+        let is_spooled = entry.row != Row::None && !entry.has_row_for_report;
+        let must_deliver = (is_spooled || entry.retried) && !self.is_at_most_once(&entry.envelope);
+        match self.settings.on_unroutable {
+            Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
+            Unroutable::Filter if must_deliver => {
+                self.retry(index, Some((WaitCause::NoSubscriber, reason)), now);
+            }
+            Unroutable::Filter | Unroutable::Drop => {
+                let outcome = Outcome::Published {
+                    copies: 0,
+                    dropped: 0,
+                };
+                self.end_backoff(key);
+                self.finish(index, outcome, now);
+            }
+            Unroutable::DeadLetter => {
+                self.end_backoff(key);
+                self.reject(index, outcome, DropCause::Unroutable, reason, now);
+            }
+        }
+    }
+
+    /// Resends a message that was in flight when the connection ended, unless it is poison.
+    fn handle_connection_loss(
+        &mut self,
+        index: usize,
+        reason: Reason,
+        was_alone: bool,
+        now: Instant,
+    ) {
+        let limit = if self.after_poison {
+            POISON_AGAIN_AFTER
+        } else {
+            POISON_AFTER
+        };
+        let entry = &mut self.entries[index];
+        entry.connection_losses += 1;
+        let losses = entry.connection_losses;
+        // With other messages in flight, any of them may have ended the connection.
+        let is_poison = was_alone && losses >= limit.min(self.settings.max_attempts);
+        if !is_poison {
+            return self.retry(index, Some((WaitCause::ConnectionLost, reason)), now);
+        }
+        let cause = DropCause::AttemptsExhausted;
+        let reason =
+            format!("the connection ended {losses} times with this message in flight: {reason}");
+        self.after_poison = true;
+        self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
+    }
+
+    /// Retries a message, unless the [`evidence`](super::evidence) is against it or its key.
+    fn handle_uncertain(&mut self, index: usize, reason: Reason, now: Instant) {
+        let Entry { key, seq, .. } = self.entries[index];
+        if let Some(reason) = self.find_fault(index, &reason, now) {
+            self.end_backoff(key);
+            let refusal = Refusal::Rejected;
+            let cause = refusal.cause();
+            return self.reject(index, Outcome::Refused(refusal), cause, reason, now);
+        }
+        self.retry(index, Some((WaitCause::Uncertain, reason)), now);
+        self.choose_probe(key, seq, now);
+    }
+
+    /// Requeues a message in front of the later ones of its key. The caller refreshes the key.
+    pub(super) fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
+        let entry = &mut self.entries[index];
+        if entry.recalled {
+            return self.finish(index, Outcome::Unavailable, now);
+        }
+        entry.retried = true;
+        let key = entry.key;
+        let seq = entry.seq;
+        let losses = entry.connection_losses;
+        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
+        let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
+        let state = self.key_state(key);
+        // Of the messages that were in flight together, only the first to fail extends the backoff.
+        let starts_wait = !state.awaits_in_flight || state.wait.is_none();
+        state.awaits_in_flight = true;
+        state.queue.insert(seq, index);
+        let wait_cause = wait.as_ref().map(|(cause, _)| *cause);
+        let retry_cause = match wait_cause.unwrap_or(WaitCause::ConnectionLost) {
+            WaitCause::Unavailable
+            | WaitCause::QueueFull
+            | WaitCause::NoSubscriber
+            | WaitCause::Uncertain => RetryCause::Refused,
+            WaitCause::ConnectionLost => RetryCause::Disconnected,
+        };
+        self.counters.retries[retry_cause as usize] += 1;
+        let Some((cause, reason)) = wait else {
+            return;
+        };
+        // A single connection loss is no evidence against the destination, so it causes no backoff.
+        let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
+        if starts_wait && !is_first_loss {
+            self.start_backoff(key, cause, reason, others_had_consumers, now);
+        }
+    }
+
+    /// Starts the backoff of a key, or its next and longer round.
+    fn start_backoff(
+        &mut self,
+        key: u64,
+        cause: WaitCause,
+        reason: Reason,
+        others_had_consumers: bool,
+        now: Instant,
+    ) {
+        let previous = self.key_state(key).wait.take();
+        let failures = previous.as_ref().map_or(0, |wait| wait.failures);
+        let mut until = now + backoff_delay(self.settings.backoff, failures, key);
+        if cause == WaitCause::Uncertain {
+            until = until.max(self.evidence.schedule_retry(now));
+        }
+        let is_connected = self.is_connected();
+        let next_serial = self.window.next_serial();
+        let state = self.key_state(key);
+        // A full destination may refuse one message and accept the next, which would reorder them.
+        if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
+            state.serial_until = Some(until + SERIAL_SEND_PERIOD);
+        }
+        state.wait = Some(RetryWait {
+            cause,
+            reason,
+            since: previous.as_ref().map_or(now, |wait| wait.since),
+            first_serial: previous.map_or(next_serial, |wait| wait.first_serial),
+            failed_at: now,
+            others_had_consumers,
+            until,
+            failures: failures.saturating_add(1),
+        });
+    }
+}
+
+/// Returns the exponential backoff of a key that has failed `failures` times before.
+fn backoff_delay((first, longest): (Duration, Duration), failures: u32, key: u64) -> Duration {
+    let delay = first.saturating_mul(1 << failures.min(20)).min(longest);
+    // Spread the keys over the upper half of the delay, so that they do not all retry at once.
+    let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
+    (delay - jitter).max(Duration::from_millis(1))
+}

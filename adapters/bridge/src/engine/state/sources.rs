@@ -1,0 +1,222 @@
+//! The sources of a route: their backlogs, their order of admission, and their acknowledgements.
+
+use std::collections::VecDeque;
+use std::ops::Index;
+
+use slab::Slab;
+
+use super::{PendingMessage, SourceId, SourceOptions};
+use crate::engine::ack::{Ack, AckAction};
+use crate::message::outcome::Outcome;
+
+/// The sources of a route. Other modules can read a [`Source`], but not change it.
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    slab: Slab<Source>,
+    /// Exactly the sources with a backlog, each once, in round-robin order.
+    blocked: VecDeque<SourceId>,
+    /// Every source with `is_notified`. May also hold sources that have since polled or left.
+    notified: Vec<SourceId>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Source {
+    pub(super) options: SourceOptions,
+    pub(super) backlog: VecDeque<PendingMessage>,
+    pub(super) backlog_bytes: usize,
+    /// Admitted requests that the handle has not started yet.
+    pub(super) requests: Vec<PendingMessage>,
+    /// The number of entries that refer to this source.
+    pub(super) entries: usize,
+    acks: Vec<Ack>,
+    /// Whether the source has something new to poll.
+    is_notified: bool,
+}
+
+impl Source {
+    /// Returns whether the route may admit this source's messages while others have to wait.
+    const fn has_priority(&self) -> bool {
+        self.options.spool_when_slow || self.options.replay
+    }
+}
+
+impl Sources {
+    pub(super) fn add(&mut self, options: SourceOptions) -> SourceId {
+        self.slab.insert(Source {
+            options,
+            ..Source::default()
+        })
+    }
+
+    pub(super) fn remove(&mut self, id: SourceId) -> Source {
+        self.blocked.retain(|other| *other != id);
+        self.slab.remove(id)
+    }
+
+    pub(super) fn set_options(&mut self, id: SourceId, options: SourceOptions) {
+        self.slab[id].options = options;
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Source> {
+        self.slab.iter().map(|(_, source)| source)
+    }
+
+    /// Returns the sources that have a backlog.
+    pub(super) fn blocked(&self) -> impl ExactSizeIterator<Item = &Source> {
+        self.blocked.iter().map(|id| &self.slab[*id])
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    /// Moves `batch` to the end of a source's backlog.
+    pub(super) fn append(&mut self, id: SourceId, batch: &mut VecDeque<PendingMessage>) {
+        if batch.is_empty() {
+            return;
+        }
+        let source = &mut self.slab[id];
+        source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
+        if source.backlog.is_empty() {
+            std::mem::swap(&mut source.backlog, batch);
+            self.blocked.push_back(id);
+        } else {
+            source.backlog.append(batch);
+        }
+    }
+
+    /// Moves a source to the front if it has priority and a backlog, and returns whether it does.
+    pub(super) fn prioritize(&mut self, id: SourceId) -> bool {
+        let source = &self.slab[id];
+        if !source.has_priority() || source.backlog.is_empty() {
+            return false;
+        }
+        self.blocked.retain(|other| *other != id);
+        self.blocked.push_front(id);
+        true
+    }
+
+    /// Returns the next message to admit, and the options of its source.
+    pub(super) fn peek(&self) -> Option<(&PendingMessage, SourceOptions)> {
+        let source = &self.slab[*self.blocked.front()?];
+        Some((source.backlog.front()?, source.options))
+    }
+
+    /// Takes the message that `peek` returns. Its source moves to the back, unless it has priority.
+    #[inline]
+    pub(super) fn pop(&mut self) -> Option<(SourceId, PendingMessage)> {
+        let id = *self.blocked.front()?;
+        let source = &mut self.slab[id];
+        let message = source.backlog.pop_front()?;
+        source.backlog_bytes -= message.size;
+        if source.backlog.is_empty() {
+            self.blocked.pop_front();
+        } else if self.blocked.len() > 1 && !source.has_priority() {
+            self.blocked.rotate_left(1);
+        }
+        self.notify(id);
+        Some((id, message))
+    }
+
+    /// Takes the matching messages out of a backlog, and notifies its source.
+    pub(super) fn remove_from_backlog(
+        &mut self,
+        id: SourceId,
+        mut remove: impl FnMut(&PendingMessage) -> bool,
+    ) -> VecDeque<PendingMessage> {
+        let source = &mut self.slab[id];
+        let backlog = std::mem::take(&mut source.backlog).into_iter();
+        let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|message| remove(message));
+        source.backlog = remaining;
+        source.backlog_bytes -= removed.iter().map(|message| message.size).sum::<usize>();
+        if source.backlog.is_empty() {
+            self.blocked.retain(|other| *other != id);
+        }
+        self.notify(id);
+        removed
+    }
+
+    /// Reports the outcome of a message that `remove_from_backlog` has returned.
+    pub(super) fn report(
+        &mut self,
+        id: SourceId,
+        message: &PendingMessage,
+        action: AckAction,
+        outcome: Outcome,
+    ) {
+        if let Some(tag) = message.tag {
+            self.slab[id].acks.push(Ack {
+                tag,
+                action,
+                outcome,
+            });
+        }
+    }
+
+    /// Hands an admitted request back to its source, which `pop` has notified.
+    pub(super) fn push_request(&mut self, id: SourceId, request: PendingMessage) {
+        self.slab[id].requests.push(request);
+    }
+
+    /// Records that a source waits for the outcome of one more entry.
+    pub(super) fn add_entry(&mut self, id: SourceId) {
+        self.slab[id].entries += 1;
+    }
+
+    /// Reports the outcome of an entry that `add_entry` has counted.
+    #[inline]
+    pub(super) fn acknowledge_entry(&mut self, id: SourceId, ack: Ack) {
+        let source = &mut self.slab[id];
+        source.entries -= 1;
+        source.acks.push(ack);
+        self.notify(id);
+    }
+
+    /// Takes a source's acknowledgements and admitted requests.
+    pub(super) fn poll(
+        &mut self,
+        id: SourceId,
+        acks: &mut Vec<Ack>,
+        requests: &mut Vec<PendingMessage>,
+    ) {
+        let source = &mut self.slab[id];
+        source.is_notified = false;
+        acks.append(&mut source.acks);
+        requests.append(&mut source.requests);
+    }
+
+    pub(super) fn poll_notified(&mut self) -> Option<SourceId> {
+        loop {
+            let id = self.notified.pop()?;
+            if let Some(source) = self.slab.get_mut(id)
+                && source.is_notified
+            {
+                source.is_notified = false;
+                return Some(id);
+            }
+        }
+    }
+
+    fn notify(&mut self, id: SourceId) {
+        let source = &mut self.slab[id];
+        if !source.is_notified {
+            source.is_notified = true;
+            self.notified.push(id);
+        }
+    }
+
+    pub(super) fn notify_all(&mut self) {
+        for (id, source) in &mut self.slab {
+            source.is_notified = true;
+            self.notified.push(id);
+        }
+    }
+}
+
+impl Index<SourceId> for Sources {
+    type Output = Source;
+
+    fn index(&self, id: SourceId) -> &Source {
+        &self.slab[id]
+    }
+}
