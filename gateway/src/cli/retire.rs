@@ -22,6 +22,10 @@ pub(super) struct Arguments {
     admin: AdminArgs,
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the command runs without an executor"
+)]
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     let start = Instant::now();
