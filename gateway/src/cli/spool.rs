@@ -24,12 +24,14 @@ enum Command {
     Export {
         /// Route ID, as printed by `list`.
         #[arg(value_name = "ID")]
+        #[arg(allow_hyphen_values = true)]
         name: String,
     },
     /// Move the messages to a running route. The gateway continues in the background.
     Move {
         /// Route ID, as printed by `list`.
         #[arg(value_name = "ID")]
+        #[arg(allow_hyphen_values = true)]
         name: String,
         /// Name of the route that takes the messages.
         #[arg(long, value_name = "ROUTE")]
@@ -39,6 +41,7 @@ enum Command {
     Discard {
         /// Route ID, as printed by `list`.
         #[arg(value_name = "ID")]
+        #[arg(allow_hyphen_values = true)]
         name: String,
     },
 }
