@@ -137,8 +137,8 @@ fn check_and_the_alarm_print_the_id_line_that_keeps_the_state() {
     let (gateway, _socket) = with_stored_messages();
     assert!(!gateway.stdout_of("check").contains("id = "));
     gateway.edit("name = 'out'", "name = 'new'");
+    wait_until(|| gateway.stdout_of("check").contains("4 stored messages"));
     let output = gateway.stdout_of("check");
-    assert!(output.contains("4 stored messages"), "{output}");
     assert!(output.contains("id = \"out\""), "{output}");
     gateway.edit("name = 'new'", "name = 'new'\nid = 'out'");
     assert!(!gateway.stdout_of("check").contains("id = "));
