@@ -556,10 +556,10 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         if selection == Selection::Soak {
             // A light load, which still fills several files of the store in an hour.
             flow.interval = Duration::from_millis(1500);
+            flow.digits = 900;
         } else if selection == Selection::Main && cfg!(debug_assertions) {
             // At the full rate, so many flows saturate a debug gateway on two slow cores.
             flow.interval *= 3;
-            flow.digits = 900;
         }
         deployment.spawn_producer(flow, producer);
         if route.destination == "receiver" {
