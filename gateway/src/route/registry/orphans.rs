@@ -22,7 +22,14 @@ impl RouteRegistry {
             if !with_running && running.is_some_and(|route| EngineKey::of(route.config()) == *key) {
                 continue;
             }
-            let count = known.route.stored_messages();
+            let mut count = known.route.stored_messages();
+            if let Some(route) = running
+                && EngineKey::of(route.config()) == *key
+            {
+                // `spooled` leaves out the messages that a running route has read into memory.
+                let counters = route.engine().counters();
+                count += counters.queued - counters.spooled + counters.in_flight;
+            }
             if count > 0 {
                 // The two engines that an ID can have share their dead letters.
                 let listed = messages.entry(key.id.to_string()).or_default();
