@@ -2,6 +2,17 @@
 //!
 //! ZeroMQ has no acknowledgements, so closing a socket would lose the messages in its queues and
 //! in its connections.
+//!
+//! A reload in place has three steps (see `docs/decisions/0036-reload.md`):
+//!
+//! 1. `prepare_reload` takes the handles of the next routes. It may fail, and does not touch the
+//!    running socket.
+//! 2. `before_routes` reports the connection state to those handles. A socket that receives like
+//!    PULL stops reading if its source changes.
+//! 3. `commit` switches the access rules, and passes the handles to the socket's task.
+//!
+//! The task's receiving half is replaced as a whole, through [`NextSource`]. Its sending half only
+//! gains outputs, and keeps each until it closes, so that a removed route can still drain.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -34,7 +45,9 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct NextSource {
     source: Mutex<Option<SourceForwarder>>,
+    /// Wakes the socket's task when `source` is set.
     changed: Notify,
+    /// Wakes the reload when the socket's task has taken `source`.
     taken: Notify,
 }
 
@@ -42,6 +55,17 @@ impl NextSource {
     fn set(&self, source: SourceForwarder) {
         *self.source.lock() = Some(source);
         self.changed.notify_one();
+    }
+
+    /// Tells the socket's task to stop reading until the next [`set`](Self::set), and waits at most
+    /// [`SWITCH_TIMEOUT`] for it. Unread messages stay in the socket's queues.
+    async fn pause(&self) {
+        // `notify_waiters` stores no permit, so this must exist before the task can take the value.
+        let taken = self.taken.notified();
+        self.set(SourceForwarder::Idle);
+        // The task takes nothing while a replaced source still waits for room in its route. That
+        // must not block the gateway's reload.
+        let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
     }
 
     /// Waits for a reload. Cancel safe.
@@ -56,21 +80,33 @@ impl NextSource {
     }
 }
 
+/// Returns whether `plan` changes anything but the routes, the ACL rules and the allowed keys.
+fn changes_socket_settings<R: SocketRole>(plan: &ReloadPlan<'_, ZmqAdapter<R>>) -> bool {
+    // Copy over what may differ and compare the rest, so that a new setting restarts by default.
+    let mut current = plan.current.clone();
+    current.acl.clone_from(&plan.next.acl);
+    let next_keys = &plan.next.instance().options.allowed_keys;
+    let options = &mut current.instances[0].options;
+    options.allowed_keys.clone_from(next_keys);
+    !current.same_apart_from_routes(plan.next)
+}
+
 impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, ZmqAdapter<R>>) -> Reload {
-        let mut current = plan.current.clone();
-        current.acl.clone_from(&plan.next.acl);
-        let allowed_keys = &plan.next.instance().options.allowed_keys;
-        current.instances[0]
-            .options
-            .allowed_keys
-            .clone_from(allowed_keys);
+        if changes_socket_settings::<R>(plan) {
+            return Reload::Restart;
+        }
         // A socket limit above the routes' limits is harmless, because each route enforces its own.
-        let socket_fits = current.same_apart_from_routes(plan.next)
-            && max_message_bytes(plan.next) <= self.settings.max_message_bytes;
-        let routes = [plan.current, plan.next].map(socket_routes);
-        let is_pipeline = |routes: &SocketRoutes| routes.is_pipeline(self.settings.pattern);
-        if socket_fits && (routes[0] == routes[1] || routes.iter().all(is_pipeline)) {
+        if max_message_bytes(plan.next) > self.settings.max_message_bytes {
+            return Reload::Restart;
+        }
+        let current = socket_routes(plan.current);
+        let next = socket_routes(plan.next);
+        // Only a pipeline can switch to different routes. Other sockets have state that depends on
+        // theirs, such as subscriptions or open requests.
+        let pattern = self.settings.pattern;
+        let stays_pipeline = current.is_pipeline(pattern) && next.is_pipeline(pattern);
+        if current == next || stays_pipeline {
             Reload::InPlace
         } else {
             Reload::Restart
@@ -82,18 +118,26 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         plan: &ReloadPlan<'_, ZmqAdapter<R>>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        let upgraded = (self.socket_context.upgrade(), self.next_source.upgrade());
-        let (Some(socket_context), Some(next_source)) = upgraded else {
+        // A closed socket has nothing to reload.
+        let Some(socket_context) = self.socket_context.upgrade() else {
+            return Ok(None);
+        };
+        let Some(next_source) = self.next_source.upgrade() else {
             return Ok(None);
         };
         let routes = socket_routes(plan.next);
         let gate = Arc::clone(&socket_context.gate);
         let keeps_source = routes.sources == socket_routes(plan.current).sources;
-        let source = (!keeps_source).then(|| SourceForwarder::new(&socket_context, &routes, &cx));
-        let routes = ReplaceRoutes {
-            source: source.transpose()?.map(|source| (next_source, source)),
-            ..ReplaceRoutes::new(socket_context, &routes, cx)?
+        let source = if keeps_source {
+            None
+        } else {
+            Some(ReplaceSource {
+                next_source,
+                forwarder: SourceForwarder::new(&socket_context, &routes, &cx)?,
+                is_pipeline: routes.is_pipeline(socket_context.config.pattern),
+            })
         };
+        let routes = ReplaceRoutes::new(socket_context, &routes, source, cx)?;
         Ok(Some(Box::new(ReplaceAccess {
             gate,
             acl: plan.next.acl.clone(),
@@ -144,7 +188,7 @@ impl ZmqSocket {
         let Some(socket_context) = self.socket_context.upgrade() else {
             return Ok(None);
         };
-        let routes = ReplaceRoutes::new(socket_context, routes, cx)?;
+        let routes = ReplaceRoutes::new(socket_context, routes, None, cx)?;
         Ok(Some(Box::new(routes)))
     }
 }
@@ -169,14 +213,21 @@ impl PreparedReload for ReplaceAccess {
     }
 }
 
+/// Replaces the receiving half of a socket.
+struct ReplaceSource {
+    next_source: Arc<NextSource>,
+    forwarder: SourceForwarder,
+    /// See [`SocketRoutes::is_pipeline`].
+    is_pipeline: bool,
+}
+
 /// Attaches a socket to the handles that its routes have in the next configuration.
 struct ReplaceRoutes {
     socket_context: Arc<SocketContext>,
     /// `None` if the socket feeds the same engines in the same way. Its handles then stay valid.
-    source: Option<(Arc<NextSource>, SourceForwarder)>,
-    is_pipeline: bool,
+    source: Option<ReplaceSource>,
     /// The handles through which the socket reports its connection state.
-    sources: Vec<SourceHandle>,
+    status_handles: Vec<SourceHandle>,
     /// The outputs of the routes that have new sink handles.
     outputs: Vec<RouteOutput>,
     cx: ComponentContext,
@@ -186,10 +237,14 @@ impl ReplaceRoutes {
     fn new(
         socket_context: Arc<SocketContext>,
         routes: &SocketRoutes,
+        source: Option<ReplaceSource>,
         cx: ComponentContext,
     ) -> Result<Self, RouteTableError> {
-        let sources = routes.sources.iter().map(|end| cx.source(&end.route.id));
-        let sources = sources.collect::<Result<_, _>>()?;
+        let status_handles = routes
+            .sources
+            .iter()
+            .map(|end| cx.source(&end.route.id))
+            .collect::<Result<_, _>>()?;
         let mut outputs = Vec::new();
         for end in &routes.sinks {
             match RouteOutput::new(end.clone(), &socket_context.config, &cx) {
@@ -201,10 +256,9 @@ impl ReplaceRoutes {
             }
         }
         Ok(Self {
-            is_pipeline: routes.is_pipeline(socket_context.config.pattern),
             socket_context,
-            source: None,
-            sources,
+            source,
+            status_handles,
             outputs,
             cx,
         })
@@ -213,32 +267,28 @@ impl ReplaceRoutes {
 
 impl PreparedReload for ReplaceRoutes {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        let sources = std::mem::take(&mut self.sources);
-        self.socket_context.attach_routes(sources, &self.outputs);
-        let source = if self.is_pipeline {
-            self.source.as_ref()
-        } else {
-            None
-        };
-        let next_source = source.map(|(next_source, _)| Arc::clone(next_source));
-        Box::pin(async move {
+        let status_handles = std::mem::take(&mut self.status_handles);
+        self.socket_context
+            .attach_routes(status_handles, &self.outputs);
+        if let Some(source) = &self.source
+            && source.is_pipeline
+        {
             // Stop reading until `commit`. During the reload, both the old and the new route may be
             // closed, and a closed route discards its input.
-            if let Some(next_source) = next_source {
-                let taken = next_source.taken.notified();
-                next_source.set(SourceForwarder::Idle);
-                let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
-            }
-        })
+            Box::pin(source.next_source.pause())
+        } else {
+            Box::pin(ready(()))
+        }
     }
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
         let socket_context = self.socket_context;
         *socket_context.component_context.lock() = self.cx;
         socket_context.added_outputs.lock().extend(self.outputs);
-        if let Some((next_source, source)) = self.source {
-            next_source.set(source);
+        if let Some(source) = self.source {
+            source.next_source.set(source.forwarder);
         }
+        // A PUB socket must repeat its subscriptions, because a route may now have another source.
         socket_context.reloaded.notify_one();
         Box::pin(ready(()))
     }
