@@ -2,6 +2,15 @@
 //!
 //! A queue keeps no subscription and no credit across connections. So on each connection the
 //! consumer registers its durable name, if it has one, subscribes, and counts credit from zero.
+//!
+//! The dialer calls [`Sessions`] for each connection, which spawns a [`Session`] task:
+//!
+//! ```text
+//! SUBSCRIBE ──▶ CREDIT, repeated ──`stop`──▶ UNSUBSCRIBE ──if `dropped`──▶ return unread messages
+//! ```
+//!
+//! Deliveries bypass the task: the connection puts them into the consumer's inbox. Connections are
+//! pooled, so one can outlive a consumer and then serve its successor at the same path.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -34,11 +43,23 @@ const MAX_PATH_BYTES: usize = 512;
 
 /// The cumulative number of messages that the queue may deliver on one connection.
 struct Credit {
+    /// The prefetch count plus the number of deliveries that have been reported.
     limit: AtomicU64,
     raised: Notify,
     blocked_reports: TaskTracker,
     /// Stays reserved while the program holds a message, so that no other worker replaces it.
     instance: Arc<Instance>,
+}
+
+impl Credit {
+    fn new(prefetch: u32, instance: Arc<Instance>) -> Self {
+        Self {
+            limit: AtomicU64::new(prefetch.max(1).into()),
+            raised: Notify::new(),
+            blocked_reports: TaskTracker::new(),
+            instance,
+        }
+    }
 }
 
 impl AckListener for Credit {
@@ -64,6 +85,7 @@ pub(super) struct Sessions {
     pub(super) dropped: CancellationToken,
     /// Tells this consumer's deliveries from those of an earlier one on the same connection.
     tag: u64,
+    /// Whether a session has ever started.
     has_connected: AtomicBool,
     /// Whether the queue has closed the connection for another consumer, and has delivered nothing
     /// since. Replacing that one in turn would never end.
@@ -73,9 +95,10 @@ pub(super) struct Sessions {
     active: Mutex<Vec<ActiveSession>>,
 }
 
+/// The consumer's handle to a [`Session`], from `install` until `uninstall`.
 struct ActiveSession {
     connection: Connection,
-    /// The path that was dialed.
+    /// The path that was dialed. A durable subscription is deleted there, not at its queue's path.
     dialed: String,
     registration: Arc<PathRegistration>,
     credit: Arc<Credit>,
@@ -108,17 +131,23 @@ impl Sessions {
         tag.is_some_and(|tag| tag.as_uint() != Some(self.tag))
     }
 
+    /// Returns an acker that raises the credit of the session that received `transfer`.
     pub(super) fn acker(&self, transfer: &IncomingTransfer) -> Acker {
         let active = self.active.lock();
-        let mut sessions = active.iter();
-        let session = sessions.find(|session| session.connection.id() == transfer.connection());
-        if session.is_some() {
-            self.is_standby.store(false, Ordering::Relaxed);
-        }
-        let credit = session.map(|session| Arc::clone(&session.credit) as Arc<dyn AckListener>);
-        Acker::new(transfer, credit)
+        let session = active
+            .iter()
+            .find(|session| session.connection.id() == transfer.connection());
+        let Some(session) = session else {
+            // The session ended while the message was in the inbox, and its credit with it.
+            return Acker::new(transfer, None);
+        };
+        // A delivery shows that this consumer is the active one.
+        self.is_standby.store(false, Ordering::Relaxed);
+        let credit = Arc::clone(&session.credit) as Arc<dyn AckListener>;
+        Acker::new(transfer, Some(credit))
     }
 
+    /// Returns the consumer's name. It is chosen once, so that the queue recognizes a reconnect.
     fn instance(&self, connection: &Connection, path: &str) -> Arc<Instance> {
         Arc::clone(self.instance.get_or_init(|| {
             let own = self
@@ -131,19 +160,62 @@ impl Sessions {
         }))
     }
 
+    /// Prepares `connection` for deliveries, and spawns the task that subscribes on it.
+    async fn start_session(&self, connection: &ServedConnection, dialed: &str) -> Result<()> {
+        let filter = self.options.filter.parse::<Filter>()?;
+        let instance = self.instance(connection, dialed);
+        if instance.name.len() > CreditGrant::MAX_INSTANCE_BYTES {
+            return Err(Error::LimitExceeded(None));
+        }
+        // A reconnect must not register a deleted subscription again.
+        if self.dropped.is_cancelled() {
+            return Err(Error::NotConnected);
+        }
+
+        connection.set_queue_consumer();
+        connection.enable_reverse_streams().await?;
+        let queue_path = match &self.options.durable_name {
+            Some(name) => self.register(connection, dialed, name).await?,
+            None => dialed.to_owned(),
+        };
+        // A predecessor holds the path until the queue has received its UNSUBSCRIBE, which could
+        // otherwise arrive after this session's SUBSCRIBE and cancel it.
+        let handler = EndpointHandler::Puller(Arc::clone(&self.inbox));
+        let table = connection.table();
+        let registration = table.register_when_free(&queue_path, &handler).await?;
+
+        let session = Session {
+            registration: Arc::new(registration),
+            connection: Connection::clone(connection),
+            filter,
+            tag: self.tag,
+            credit: Arc::new(Credit::new(self.options.prefetch, instance)),
+            is_standby: self.is_standby.load(Ordering::Relaxed),
+            stop: self.dropped.child_token(),
+            dropped: self.dropped.clone(),
+            inbox: Arc::clone(&self.inbox),
+        };
+        // `acker` must find the session for the first delivery, so add it before the task starts.
+        self.active.lock().push(ActiveSession {
+            connection: Connection::clone(connection),
+            dialed: dialed.to_owned(),
+            registration: Arc::clone(&session.registration),
+            credit: Arc::clone(&session.credit),
+            stop: session.stop.clone(),
+        });
+        self.has_connected.store(true, Ordering::Relaxed);
+        let task = self.tasks.track_future(session.run());
+        connection.shared().tasks.spawn(task);
+        Ok(())
+    }
+
     /// Registers the durable subscription `name` at `path`, and returns the path of its queue.
     async fn register(&self, connection: &Connection, path: &str, name: &str) -> Result<String> {
         let meta = TransferMeta::default()
             .with_content_type(SUBSCRIPTION_CONTENT_TYPE)
             .with_topic(&self.options.filter);
-        let path = request(connection, path, meta, name)
-            .await
-            .and_then(|reply| {
-                let path = String::from_utf8(reply).ok();
-                path.filter(|path| weida_core::validate_endpoint_path(path).is_ok())
-                    .ok_or(Error::Unsupported)
-            });
-        match path {
+        let reply = request(connection, path, meta, name).await;
+        match reply.and_then(parse_queue_path) {
             // A reconnect gives up on most errors, but a restarting peer may accept the name later.
             Err(error) if self.has_connected.load(Ordering::Relaxed) => Err(Error::Transport(
                 format!("failed to register the subscription: {error}"),
@@ -154,19 +226,45 @@ impl Sessions {
 
     /// Ends all sessions, and deletes the durable subscription on their connections.
     pub(super) async fn delete_subscription(&self) -> Result<()> {
-        let name = self.options.durable_name.as_deref();
-        let name = name.ok_or(Error::Unsupported)?;
-        let target = |session: &ActiveSession| (session.connection.clone(), session.dialed.clone());
-        let targets = Vec::from_iter(self.active.lock().iter().map(target));
+        let Some(name) = &self.options.durable_name else {
+            return Err(Error::Unsupported);
+        };
+        let targets: Vec<_> = self
+            .active
+            .lock()
+            .iter()
+            .map(|session| (session.connection.clone(), session.dialed.clone()))
+            .collect();
+        // Unsubscribe first. The queue closes the connection of a consumer whose subscription is
+        // deleted, and the reply would be lost with it.
         self.dropped.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        if targets.is_empty() {
+            return Err(Error::NotConnected);
+        }
         for (connection, path) in &targets {
             let meta = TransferMeta::default().with_content_type(DELETE_SUBSCRIPTION_CONTENT_TYPE);
             request(connection, path, meta, name).await?;
         }
-        targets.first().map(drop).ok_or(Error::NotConnected)
+        Ok(())
     }
+}
+
+/// Parses the reply to a registration. An endpoint that replies with anything but a path does not
+/// support durable subscriptions.
+fn parse_queue_path(reply: Vec<u8>) -> Result<String> {
+    let path = String::from_utf8(reply).map_err(|_| Error::Unsupported)?;
+    weida_core::validate_endpoint_path(&path).map_err(|_| Error::Unsupported)?;
+    Ok(path)
+}
+
+/// Returns whether the queue closed `connection` because another consumer took over or the
+/// subscription was deleted.
+fn was_evicted(connection: &Connection) -> bool {
+    let cause = connection.link().close_cause();
+    let reason = cause.and_then(|cause| cause.peer_reason());
+    reason.is_some_and(|reason| reason.code() == codes::CANCELED)
 }
 
 /// Sends a request about the durable subscription `name`, and returns the reply's payload.
@@ -192,58 +290,13 @@ async fn request(
 
 impl ConnectionHook for Sessions {
     fn install<'a>(&'a self, connection: &'a ServedConnection, path: &'a str) -> InstallFuture<'a> {
-        Box::pin(async move {
-            let filter = self.options.filter.parse::<Filter>()?;
-            let instance = self.instance(connection, path);
-            if instance.name.len() > CreditGrant::MAX_INSTANCE_BYTES {
-                return Err(Error::LimitExceeded(None));
-            }
-            // A reconnect must not register a deleted subscription again.
-            if self.dropped.is_cancelled() {
-                return Err(Error::NotConnected);
-            }
-            connection.set_queue_consumer();
-            let dialed = path.to_owned();
-            connection.enable_reverse_streams().await?;
-            let path = match &self.options.durable_name {
-                Some(name) => self.register(connection, path, name).await?,
-                None => path.to_owned(),
-            };
-            let handler = EndpointHandler::Puller(Arc::clone(&self.inbox));
-            let table = connection.table();
-            let session = Session {
-                registration: Arc::new(table.register_when_free(&path, &handler).await?),
-                connection: Connection::clone(connection),
-                filter,
-                tag: self.tag,
-                credit: Arc::new(Credit {
-                    limit: AtomicU64::new(self.options.prefetch.max(1).into()),
-                    raised: Notify::new(),
-                    blocked_reports: TaskTracker::new(),
-                    instance,
-                }),
-                is_standby: self.is_standby.load(Ordering::Relaxed),
-                stop: self.dropped.child_token(),
-                dropped: self.dropped.clone(),
-                inbox: Arc::clone(&self.inbox),
-            };
-            self.active.lock().push(ActiveSession {
-                connection: Connection::clone(connection),
-                dialed,
-                registration: Arc::clone(&session.registration),
-                credit: Arc::clone(&session.credit),
-                stop: session.stop.clone(),
-            });
-            self.has_connected.store(true, Ordering::Relaxed);
-            let task = self.tasks.track_future(session.run());
-            connection.shared().tasks.spawn(task);
-            Ok(())
-        })
+        Box::pin(self.start_session(connection, path))
     }
 
     fn uninstall(&self, connection: &Connection, _path: &str, _live: bool) {
-        let reason = (connection.link().close_cause()).and_then(|cause| cause.peer_reason());
-        if reason.is_some_and(|reason| reason.code() == codes::CANCELED) {
+        // Reconnect as a standby, or two live consumers with one name would evict each other
+        // forever.
+        if was_evicted(connection) {
             self.is_standby.store(true, Ordering::Relaxed);
         }
         let mut active = self.active.lock();
@@ -268,44 +321,58 @@ struct Session {
     tag: u64,
     credit: Arc<Credit>,
     is_standby: bool,
+    /// Cancelled when the consumer stops using this connection, or is dropped.
     stop: CancellationToken,
+    /// Cancelled only when the whole consumer ends.
     dropped: CancellationToken,
     inbox: Arc<EndpointQueue<IncomingTransfer>>,
 }
 
 impl Session {
     async fn run(self) {
-        let subscription = async {
-            self.send_and_wait(FrameKind::Subscribe).await?;
-            let granted = self.stop.run_until_cancelled(self.grant_credit()).await;
-            granted.unwrap_or(Ok(()))?;
-            self.send_and_wait(FrameKind::Unsubscribe).await
+        tokio::select! {
+            biased;
+            _ = self.connection.closed() => {}
+            result = self.subscribe_until_stopped() => if let Err(error) = result {
+                tracing::debug!(%error, "queue subscription ended");
+            },
+        }
+        // All sessions share the inbox, so it stays open if only this one has ended.
+        if self.dropped.is_cancelled() {
+            self.return_unread_messages().await;
+        }
+    }
+
+    async fn subscribe_until_stopped(&self) -> Result<()> {
+        // `stop` does not interrupt this wait, or the UNSUBSCRIBE could overtake the SUBSCRIBE.
+        self.send_and_wait(FrameKind::Subscribe).await?;
+        if let Some(result) = self.stop.run_until_cancelled(self.grant_credit()).await {
+            result?;
+        }
+        self.send_and_wait(FrameKind::Unsubscribe).await
+    }
+
+    /// Releases the messages in the inbox, and waits until the queue has received all reports or
+    /// the connection is closed.
+    async fn return_unread_messages(self) {
+        // The connection may stay open for other endpoints, so the queue would wait for these.
+        // The closed inbox refuses later deliveries, which also returns them.
+        for transfer in self.inbox.close() {
+            Acker::new(&transfer, Some(Arc::<Credit>::clone(&self.credit))).release();
+        }
+        // The next consumer at this path need not wait for the reports.
+        drop(self.registration);
+        // `QueueConsumer::close` waits for this task, so that a program that then exits loses no
+        // acknowledgement.
+        let reported = async {
+            self.credit.blocked_reports.close();
+            self.credit.blocked_reports.wait().await;
+            self.connection.wait_for_receipts().await;
         };
         tokio::select! {
             biased;
             _ = self.connection.closed() => {}
-            result = subscription => if let Err(error) = result {
-                tracing::debug!(%error, "queue subscription ended");
-            },
-        }
-        // The connection may stay open for other endpoints, so the queue would wait for these.
-        // The closed inbox refuses later deliveries, which also returns them.
-        if self.dropped.is_cancelled() {
-            for transfer in self.inbox.close() {
-                Acker::new(&transfer, Some(Arc::<Credit>::clone(&self.credit))).release();
-            }
-            // The next consumer at this path need not wait for the reports.
-            drop(self.registration);
-            let reported = async {
-                self.credit.blocked_reports.close();
-                self.credit.blocked_reports.wait().await;
-                self.connection.wait_for_receipts().await;
-            };
-            tokio::select! {
-                biased;
-                _ = self.connection.closed() => {}
-                () = reported => {}
-            }
+            () = reported => {}
         }
     }
 
@@ -333,8 +400,10 @@ impl Session {
             };
             let frame = EncodedHead::encode(FrameKind::Credit, &header)?;
             drop(self.connection.send_frame(frame).await?);
+            // `notify_one` stores a permit, so a raise since the load above ends this wait at once.
             let raised = self.credit.raised.notified();
-            let _: Option<()> = (self.connection.exec().timeout(RESTATE_INTERVAL, raised)).await;
+            let exec = self.connection.exec();
+            let _: Option<()> = exec.timeout(RESTATE_INTERVAL, raised).await;
             // Let the application finish its batch, so that one frame covers all of it.
             tokio::task::yield_now().await;
         }
