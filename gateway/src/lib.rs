@@ -31,11 +31,11 @@
 //!
 //! # How a message is routed
 //!
-//! 1. The source's component gets a [`SourceHandle`](weida_bridge::SourceHandle) from its
-//!    [`ComponentContext`](weida_bridge::ComponentContext) and pushes the message into it.
+//! 1. The source's component gets a [`SourceHandle`](weida_engine::SourceHandle) from its
+//!    [`ComponentContext`](weida_engine::ComponentContext) and pushes the message into it.
 //! 2. The route's rules check the message for loops, size and conditions.
-//! 3. The route's [`Engine`](weida_bridge::Engine) queues it, and the destination's component takes
-//!    it from a [`SinkHandle`](weida_bridge::SinkHandle). A route between two other protocols does
+//! 3. The route's [`Engine`](weida_engine::Engine) queues it, and the destination's component takes
+//!    it from a [`SinkHandle`](weida_engine::SinkHandle). A route between two other protocols does
 //!    not pass through weida.
 //! 4. The component reports the outcome. The engine retries the message, dead-letters it, or has
 //!    the source acknowledge it.

@@ -1,7 +1,7 @@
 //! The protocols that this build contains. A new adapter needs one entry here and a Cargo feature.
 
-use weida_bridge::adapter::AnyAdapter;
-use weida_bridge::adapter::import::Importer;
+use weida_engine::adapter::AnyAdapter;
+use weida_engine::adapter::import::Importer;
 
 /// The formats of `weida-gateway import`.
 pub(crate) const IMPORTERS: &[Importer] = &[
@@ -28,7 +28,7 @@ pub fn adapters() -> Vec<AnyAdapter> {
         #[cfg(feature = "kafka")]
         weida_kafka::adapters,
         #[cfg(feature = "weida")]
-        weida_adapter::adapters,
+        weida_native::adapters,
     ];
     crates.iter().flat_map(|adapters| adapters()).collect()
 }
@@ -37,7 +37,7 @@ pub fn adapters() -> Vec<AnyAdapter> {
 pub(crate) fn protocol_versions() -> serde_json::Map<String, serde_json::Value> {
     let protocols = [
         #[cfg(feature = "weida")]
-        (true, "weida", weida_adapter::VERSION.into()),
+        (true, "weida", weida_native::VERSION.into()),
         (cfg!(feature = "mqtt"), "mqtt", ["3.1.1", "5.0"].into()),
         (cfg!(feature = "amqp"), "amqp", ["0-9-1", "1.0"].into()),
         (cfg!(feature = "nats"), "nats", ["core", "jetstream"].into()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::config::Time;
+use weida_engine::config::Time;
 use weida_gateway::cli::Exit;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::process::{ExitStatus, Started};

@@ -11,7 +11,7 @@ use rcgen::{CertificateParams, KeyPair};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use weida::{Identity, Runtime, RuntimeConfig, Trust};
-use weida_bridge::metrics as names;
+use weida_engine::metrics as names;
 use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::monitor::GatewayState;
 use weida_gateway::process::{ExitStatus, Started};
@@ -313,7 +313,7 @@ fn reference() -> String {
     for (title, metrics) in [
         ("Gateway", names::ALL),
         ("Cluster", weida_gateway::cluster::METRICS),
-        ("weida queues", weida_adapter::metrics::ALL),
+        ("weida queues", weida_native::metrics::ALL),
         ("MQTT", weida_mqtt::metrics::ALL),
         ("AMQP", weida_amqp::metrics::ALL),
         ("NATS", weida_nats::metrics::ALL),

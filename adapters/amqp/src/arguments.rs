@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer};
-use weida_bridge::config::invalid;
+use weida_engine::config::invalid;
 
 /// A string, an integer, a boolean or a list of strings.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]

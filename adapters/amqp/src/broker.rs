@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     ComponentError, DeadLetterOverflow, GraphNode, Instance, NativeDeadLetters, SinkCaps,
     SourceCaps,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
-use weida_bridge::{Adapter, Component, Level, LossDescription, SessionRef, report};
+use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
+use weida_engine::{Adapter, Component, Level, LossDescription, SessionRef, report};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
 
 use crate::AMQP;

@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::{DeliveryClass, report};
+use weida_engine::adapter::RouteSpec;
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::{DeliveryClass, report};
 
 /// Reports each string at `key` whose length in bytes is outside `bounds`.
 pub(crate) fn length(

@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use weida_bridge::HeaderNames;
+use weida_engine::HeaderNames;
 
 /// Headers of AMQP 0-9-1. RabbitMQ takes them as further routing keys.
 pub(crate) const AMQP091: [&str; 2] = ["CC", "BCC"];

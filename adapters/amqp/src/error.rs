@@ -1,6 +1,6 @@
 //! Errors that end a whole component.
 
-use weida_bridge::TaskScope;
+use weida_engine::TaskScope;
 
 /// The reason why a connector or listener stopped by itself.
 #[derive(Debug, thiserror::Error)]

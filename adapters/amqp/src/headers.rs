@@ -4,10 +4,10 @@
 
 use std::sync::LazyLock;
 
-use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_bridge::{Envelope, HeaderType, Headers, HeadersError, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_engine::{Envelope, HeaderType, Headers, HeadersError, Trace};
 
 use crate::topic::{PEER, TOPIC, VIA};
 

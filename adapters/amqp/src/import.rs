@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use serde_json::{Map, Value};
-use weida_bridge::adapter::import::{Conversion, ImportError, Importer, Origin, Table, read_text};
-use weida_bridge::adapter::setup::toml_string;
+use weida_engine::adapter::import::{Conversion, ImportError, Importer, Origin, Table, read_text};
+use weida_engine::adapter::setup::toml_string;
 
 /// The converter for the output of `rabbitmqctl export_definitions`.
 pub const IMPORTER: Importer = Importer {

@@ -18,7 +18,7 @@
 //!
 //! ```no_run
 //! # use tokio_util::sync::CancellationToken;
-//! # use weida_bridge::{ComponentContext, Route};
+//! # use weida_engine::{ComponentContext, Route};
 //! # async fn demo(route: Route, cx: ComponentContext, stop: CancellationToken)
 //! # -> Result<(), Box<dyn std::error::Error>> {
 //! use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig, QueueSource};
@@ -49,7 +49,7 @@ mod stream;
 mod text;
 mod topic;
 
-use weida_bridge::adapter::AnyAdapter;
+use weida_engine::adapter::AnyAdapter;
 
 pub use arguments::{Argument, StreamOffset};
 pub use broker::{Broker, BrokerHandle, Durability, URLS};

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::metrics::{Counter, Gauge};
-use weida_bridge::{ComponentContext, RouteId};
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::metrics::{Counter, Gauge};
+use weida_engine::{ComponentContext, RouteId};
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     PREFETCH_USED: Gauge "amqp_prefetch_used" ["broker"]
         "Deliveries from the broker that are not settled yet.";
     BLOCKED_SECONDS: Counter "amqp_blocked_seconds_total" ["broker"]
@@ -174,7 +174,7 @@ pub(crate) fn gauge_value(count: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryRouteTable;
+    use weida_engine::MemoryRouteTable;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! How the `init` and `bridge` commands describe an AMQP broker.
 
-use weida_bridge::adapter::setup::{
+use weida_engine::adapter::setup::{
     BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, Question, UrlScheme,
     shell_word, toml_string,
 };

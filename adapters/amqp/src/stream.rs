@@ -34,8 +34,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::store::key_hash;
-use weida_bridge::{AckTag, RouteId};
+use weida_engine::store::key_hash;
+use weida_engine::{AckTag, RouteId};
 
 pub(crate) use self::store::PositionStore;
 use crate::arguments::StreamOffset;

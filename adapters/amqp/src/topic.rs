@@ -1,21 +1,21 @@
 //! The AMQP topic syntax, and the names of the headers that gateways write.
 
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 
 /// The syntax of routing keys: words separated by `.`, the wildcards `*` and `#`, and at most 255
 /// bytes. A key may contain `*` and `#` literally.
 ///
 /// ```
 /// use weida_amqp::AMQP;
-/// use weida_bridge::WEIDA;
+/// use weida_engine::WEIDA;
 ///
 /// assert_eq!(AMQP.name_to(&WEIDA, "orders.eu.new")?, "orders.eu.new");
 /// assert_eq!(AMQP.name_to(&WEIDA, "a.*")?, "a.%2A");
 /// assert_eq!(WEIDA.name_to(&AMQP, "a.%2A")?, "a.*");
-/// # Ok::<(), weida_bridge::NameError>(())
+/// # Ok::<(), weida_engine::NameError>(())
 /// ```
-pub const AMQP: TopicSyntax = weida_bridge::message::names::syntax::AMQP;
+pub const AMQP: TopicSyntax = weida_engine::message::names::syntax::AMQP;
 
 /// Returns the routing keys that are reserved at `exchange`. A route publishes to them only if its
 /// configuration names them literally.
@@ -72,7 +72,7 @@ pub(crate) fn is_forged(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::{NameError, WEIDA};
+    use weida_engine::{NameError, WEIDA};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 mod broker;
 mod listener;
 
-use weida_bridge::adapter::AnyAdapter;
+use weida_engine::adapter::AnyAdapter;
 
 pub use self::broker::HttpBroker;
 pub use self::listener::{HttpListener, ListenerHandle};

@@ -5,7 +5,7 @@
 use std::time::UNIX_EPOCH;
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
-use weida_bridge::{Captures, Headers, Template};
+use weida_engine::{Captures, Headers, Template};
 use weida_net::http::URLS;
 
 use crate::client::response;

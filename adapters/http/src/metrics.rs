@@ -1,6 +1,6 @@
 //! The `weida_gateway_http_*` metrics.
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     REQUESTS: Counter "http_requests_total" ["broker", "result"]
         "Requests sent to the server, by result: 2xx, 3xx, 4xx, 5xx, timeout or lost.";
     CONNECTIONS: Counter "http_connections_total" ["broker"]

@@ -1,6 +1,6 @@
 //! The description of an HTTP server for `bridge --to`.
 
-use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, UrlScheme};
+use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, UrlScheme};
 
 const NO_END: EndSetup = EndSetup {
     keys: &[],

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     Adapter, ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, RouteEndSpec,
     RouteSpec, SinkCaps, SourceCaps,
 };
-use weida_bridge::config::{Config, Diagnostics, Section, testing};
-use weida_bridge::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use weida_bridge::{ComponentContext, Route, Template};
+use weida_engine::config::{Config, Diagnostics, Section, testing};
+use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use weida_engine::{ComponentContext, Route, Template};
 
 use crate::routes::topic::TOPICS;
 

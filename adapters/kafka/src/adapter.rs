@@ -5,16 +5,16 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, field};
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
     DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Incident, Instance, InstanceCaps,
     ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics};
-use weida_bridge::metrics::Counter;
-use weida_bridge::{Level, RouteId, TaskScope, report};
+use weida_engine::config::{BrokerConfig, Diagnostics};
+use weida_engine::metrics::Counter;
+use weida_engine::{Level, RouteId, TaskScope, report};
 use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_connected};
 
 use crate::client::{Broker, Client, interrupted};

@@ -2,8 +2,8 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section};
-use weida_bridge::report;
+use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section};
+use weida_engine::report;
 use weida_net::oauth::OAuthConfig;
 use weida_net::{UrlSyntax, check};
 

@@ -1,6 +1,6 @@
 //! The `weida_gateway_kafka_*` metrics.
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     ASSIGNMENTS: Counter "kafka_assignments_total" ["broker", "route"]
         "Times that the route's consumer group assigned partitions to this gateway.";
     RECORDS_LOST: Counter "kafka_records_lost_total" ["broker", "route"]

@@ -4,7 +4,7 @@ mod headers;
 mod sink;
 mod source;
 
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
 pub(crate) use self::sink::Sink;

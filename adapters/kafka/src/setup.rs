@@ -1,6 +1,6 @@
 //! Kafka-specific defaults, prompts and example commands for the `init` and `bridge` commands.
 
-use weida_bridge::adapter::setup::{
+use weida_engine::adapter::setup::{
     BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, Question, UrlScheme,
     shell_word, toml_string,
 };

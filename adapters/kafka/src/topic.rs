@@ -1,6 +1,6 @@
 //! The names of Kafka topics.
 
-use weida_bridge::{ReservedNames, TopicSyntax};
+use weida_engine::{ReservedNames, TopicSyntax};
 
 /// Kafka topics have no levels. By convention, `.` separates the parts of a name.
 pub(crate) const KAFKA: TopicSyntax = TopicSyntax::new('.').refuse_empty().max_bytes(249);

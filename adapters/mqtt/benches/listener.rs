@@ -21,8 +21,8 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     ConnectionState, MemoryRouteTable, Outcome, Route, RouteId, RouteTable, SinkHandle, Template,
     WEIDA,
 };

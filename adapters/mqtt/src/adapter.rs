@@ -4,8 +4,8 @@ mod broker;
 mod listener;
 mod validate;
 
-use weida_bridge::adapter::{AnyAdapter, Exchange, SinkCaps, SourceCaps, Support};
-use weida_bridge::engine::Unroutable;
+use weida_engine::adapter::{AnyAdapter, Exchange, SinkCaps, SourceCaps, Support};
+use weida_engine::engine::Unroutable;
 
 pub use self::broker::MqttBroker;
 pub use self::listener::MqttListener;

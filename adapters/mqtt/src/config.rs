@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smart_default::SmartDefault;
-use weida_bridge::config::ListenerConfig;
-pub use weida_bridge::config::{AuthMethod, Bind, Limits};
+use weida_engine::config::ListenerConfig;
+pub use weida_engine::config::{AuthMethod, Bind, Limits};
 
 pub(crate) use self::acl::intersects;
 pub use self::acl::{AclFilter, ClientIdGlob, ParsedAclRule};

@@ -9,7 +9,7 @@ pub enum RunError {
     Panicked,
     /// The store failed permanently, so sessions can no longer be persisted.
     #[error("the session store failed; check the disk, then restart the gateway")]
-    Store(#[source] weida_bridge::StoreError),
+    Store(#[source] weida_engine::StoreError),
     /// A listening socket failed permanently.
     #[error("listener {listener:?} stopped accepting connections")]
     Accept {

@@ -11,8 +11,8 @@ mod routes;
 
 use std::path::Path;
 
-use weida_bridge::adapter::import::{Conversion, ImportError, Importer, Table};
-use weida_bridge::config::{KIB, MIB, format_size};
+use weida_engine::adapter::import::{Conversion, ImportError, Importer, Table};
+use weida_engine::config::{KIB, MIB, format_size};
 
 use self::conf::{MosquittoConf, Scope};
 

@@ -7,14 +7,14 @@ mod handles;
 mod listener;
 mod traffic;
 
-use weida_bridge::metrics::{Histogram, MetricsScope};
+use weida_engine::metrics::{Histogram, MetricsScope};
 
 pub use self::handles::{Counter, Gauge};
 pub use self::listener::ListenerMetrics;
 pub use self::traffic::Traffic;
 use crate::codec::ReasonCode;
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     CONNECTS: Counter "mqtt_connects_total" ["listener", "version", "result"]
         "Successful logins, by protocol version.";
     DISCONNECTS: Counter "mqtt_disconnects_total" ["listener", "reason", "side"]

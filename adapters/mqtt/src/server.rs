@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
-use weida_bridge::ComponentContext;
-use weida_bridge::adapter::ComponentError;
+use weida_engine::ComponentContext;
+use weida_engine::adapter::ComponentError;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};

@@ -1,6 +1,6 @@
 //! MQTT defaults, prompts and example commands for the gateway's `init` and `bridge` commands.
 
-use weida_bridge::adapter::setup::{
+use weida_engine::adapter::setup::{
     BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, ListenerSetup, Question,
     UrlScheme, shell_word,
 };

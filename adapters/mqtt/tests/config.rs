@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::Adapter;
-use weida_bridge::adapter::{
+use weida_engine::Adapter;
+use weida_engine::adapter::{
     ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, SourceCaps,
 };
-use weida_bridge::config::Diagnostics;
-use weida_bridge::config::testing::section;
+use weida_engine::config::Diagnostics;
+use weida_engine::config::testing::section;
 use weida_mqtt::config::{Config, DurableSessions, Listener, SessionExpiry};
 use weida_mqtt::{MqttBroker, MqttListener, MqttServer};
 
@@ -227,7 +227,7 @@ async fn probe_logs_in_without_taking_over_the_session() {
         }],
         ..Config::default()
     };
-    let cx = weida_bridge::MemoryRouteTable::new().context();
+    let cx = weida_engine::MemoryRouteTable::new().context();
     let (server, task) = MqttServer::new(&config, &cx).await.unwrap();
     let address = server.addresses().remove(0).1;
     let metrics = server.metrics().remove(0).1;

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error, error_span, field};
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
     Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
     SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
-use weida_bridge::engine::Unroutable;
-use weida_bridge::{Level, LossDescription, RouteId, TaskScope, report};
+use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
+use weida_engine::engine::Unroutable;
+use weida_engine::{Level, LossDescription, RouteId, TaskScope, report};
 
 use crate::NATS;
 use crate::client::{Broker, RouteConnector, RouteHandler};
@@ -240,8 +240,8 @@ impl Adapter for NatsAdapter {
     #[cfg(feature = "cluster")]
     fn open_log(
         spec: &ComponentSpec<Self>,
-        log: &weida_bridge::cluster::LogSpec,
-    ) -> Option<weida_bridge::adapter::OpenedLog> {
+        log: &weida_engine::cluster::LogSpec,
+    ) -> Option<weida_engine::adapter::OpenedLog> {
         Some(broker(spec).map(|broker| Arc::new(crate::cluster::ClusterLog::new(broker, log)) as _))
     }
 }

@@ -11,10 +11,10 @@ use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use weida_bridge::BoxFuture;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::cluster::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
-use weida_bridge::metrics::MetricsScope;
+use weida_engine::BoxFuture;
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::cluster::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
+use weida_engine::metrics::MetricsScope;
 use weida_net::Disconnect;
 
 use crate::client::{

@@ -13,8 +13,8 @@ pub(crate) use self::sink::{ReplyPolicy, Target};
 pub(crate) use self::source::check_sources;
 pub use self::source::{Provision, SourceConfig, Start};
 
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::report;
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::report;
 
 /// Validates `name`, the value of `key`, as the name of a stream, consumer or JetStream domain.
 fn check_name(key: &str, name: Option<&str>, section: &Section, out: &mut Diagnostics) {

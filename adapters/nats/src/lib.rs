@@ -37,8 +37,8 @@ pub use routes::NATS;
 /// Returns the adapters of this crate.
 #[cfg(feature = "client")]
 #[must_use]
-pub fn adapters() -> Vec<weida_bridge::adapter::AnyAdapter> {
-    vec![weida_bridge::adapter::AnyAdapter::new::<NatsAdapter>()]
+pub fn adapters() -> Vec<weida_engine::adapter::AnyAdapter> {
+    vec![weida_engine::adapter::AnyAdapter::new::<NatsAdapter>()]
 }
 
 /// The examples of the README run as tests.

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::metrics::{Counter, MetricsScope};
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::metrics::{Counter, MetricsScope};
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     PUBLISH_ACKS: Counter "nats_publish_acks_total" ["broker", "duplicate"]
         "Publishes that a stream acknowledged, by whether it already had the message.";
     ACKED: Counter "nats_acked_total" ["broker"]

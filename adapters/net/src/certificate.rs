@@ -3,8 +3,8 @@
 //! All parsing is bounds-checked, so an unusual encoding yields `None` instead of a panic.
 
 use sha2::{Digest, Sha256};
-use weida_bridge::Principal;
-use weida_bridge::access::auth::Identity;
+use weida_engine::Principal;
+use weida_engine::access::auth::Identity;
 
 /// The key hash and names of a verified client certificate.
 #[derive(Debug, Clone)]

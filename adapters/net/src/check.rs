@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
-use weida_bridge::config::{
+use weida_engine::config::{
     BrokerConfig, ClientAuth, ClientTlsConfig, Diagnostics, Location, Section, ServerTlsConfig,
     files,
 };
-use weida_bridge::report;
+use weida_engine::report;
 
 use crate::expiry::not_after;
 use crate::pin::Pin;

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use weida_bridge::config::{BrokerConfig, ClientTlsConfig};
+use weida_engine::config::{BrokerConfig, ClientTlsConfig};
 
 use crate::tls::verifier::CertificateRefusal;
 use crate::{

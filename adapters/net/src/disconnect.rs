@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use weida_bridge::config::Secret;
-use weida_bridge::{ConnectionState, Reason};
+use weida_engine::config::Secret;
+use weida_engine::{ConnectionState, Reason};
 
 /// The category of a [`Disconnect`], and the `reason` label of `broker_disconnects_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

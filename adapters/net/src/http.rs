@@ -34,9 +34,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::util::BoxCloneSyncService;
 use tower::{Service as _, ServiceBuilder};
 use tracing::debug;
-use weida_bridge::BoxFuture;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::metrics::Counter;
+use weida_engine::BoxFuture;
+use weida_engine::adapter::ComponentError;
+use weida_engine::metrics::Counter;
 
 pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body};
 use self::connector::HttpConnector;

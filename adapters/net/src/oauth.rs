@@ -16,11 +16,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{
     BrokerConfig, ClientTlsConfig, Diagnostics, FilePath, Secret, Section, Time, is_secret, redact,
 };
-use weida_bridge::{Untrusted, report};
+use weida_engine::{Untrusted, report};
 
 use crate::http::{
     HttpClient, HttpEndpoint, HttpOptions, HttpProxy, HttpTls, parse_url, read_body,

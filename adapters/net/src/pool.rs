@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
-use weida_bridge::Reconnect;
-use weida_bridge::adapter::status::BrokerStatus;
+use weida_engine::Reconnect;
+use weida_engine::adapter::status::BrokerStatus;
 
 use crate::retry_delay::RetryDelays;
 use crate::{BrokerUrl, Disconnect, Retry};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use data_encoding::BASE64;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use weida_bridge::Untrusted;
-use weida_bridge::config::{BrokerConfig, Secret};
+use weida_engine::Untrusted;
+use weida_engine::config::{BrokerConfig, Secret};
 
 use crate::tcp::connect_tcp;
 use crate::url::percent_decode;

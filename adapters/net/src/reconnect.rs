@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, warn};
-use weida_bridge::Untrusted;
-use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
+use weida_engine::Untrusted;
+use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 
 use crate::pool::{Attempt, DialPermission};
 use crate::retry_delay::{RetryDelays, was_healthy};

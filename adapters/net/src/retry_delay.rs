@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{Backoff, Reconnect};
+use weida_engine::{Backoff, Reconnect};
 
 use crate::{Disconnect, Retry};
 

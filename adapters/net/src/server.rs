@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use weida_bridge::config::{ClientAuth, ServerTlsConfig};
+use weida_engine::config::{ClientAuth, ServerTlsConfig};
 
 use crate::expiry::not_after;
 use crate::tls::{provider, read_certificates, read_identity, read_revocation_lists};

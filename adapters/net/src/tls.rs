@@ -18,7 +18,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use weida_bridge::config::{Alpn, ClientTlsConfig, MIB, files};
+use weida_engine::config::{Alpn, ClientTlsConfig, MIB, files};
 
 use self::verifier::BrokerVerifier;
 use crate::InvalidPin;

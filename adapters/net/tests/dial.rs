@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tungstenite::Message;
-use weida_bridge::config::{Alpn, ClientTlsConfig, Diagnostics, ServerTlsConfig, testing};
+use weida_engine::config::{Alpn, ClientTlsConfig, Diagnostics, ServerTlsConfig, testing};
 use weida_net::{
     Disconnect, DisconnectKind, ServerTls, UrlError, UrlSyntax, WebSocketSyntax, check, dial,
 };

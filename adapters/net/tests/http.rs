@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
-use weida_bridge::config::{ClientTlsConfig, Diagnostics, testing};
+use weida_engine::config::{ClientTlsConfig, Diagnostics, testing};
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, full_body,
     read_body,

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, testing};
+use weida_engine::config::{BrokerConfig, Diagnostics, Secret, testing};
 use weida_net::oauth::TokenSource;
 
 #[derive(Default)]

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use hyper::Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use weida_bridge::config::{BrokerConfig, Diagnostics, testing};
+use weida_engine::config::{BrokerConfig, Diagnostics, testing};
 use weida_net::http::{HttpClient, HttpEndpoint, HttpOptions, HttpProxy, URLS, full_body};
 use weida_net::{check, dial_broker};
 use weida_testkit::free_address;

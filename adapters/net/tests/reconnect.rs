@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::Reconnect;
-use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
+use weida_engine::Reconnect;
+use weida_engine::adapter::status::{BrokerState, BrokerStatus};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool, UrlSyntax,
     keep_connected,

@@ -5,16 +5,16 @@ mod component;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{
+use weida_core::validate_endpoint_path;
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
     GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Support,
     Task, WatchedCounter,
 };
-use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
-use weida_bridge::engine::Unroutable;
-use weida_bridge::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
-use weida_core::validate_endpoint_path;
+use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
+use weida_engine::engine::Unroutable;
+use weida_engine::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
 
 pub use self::component::Inspector;
 use self::component::WeidaComponent;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida::{PeerEvent, PeerEvents, Pusher, QueueConsumer, Requester, Subscriber};
-use weida_bridge::{Backoff, ConnectionState};
+use weida_engine::{Backoff, ConnectionState};
 
 /// The reason that a route's status shows until its first connection.
 pub(crate) const NOT_CONNECTED: &str = "the weida peer was not reached yet";

@@ -3,13 +3,13 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::adapter::{ComponentSpec, EndContext, GraphNode};
-use weida_bridge::config::{
-    Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
-};
-use weida_bridge::{Adapter, RouteId, report};
 use weida_broker::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
+use weida_engine::adapter::{ComponentSpec, EndContext, GraphNode};
+use weida_engine::config::{
+    Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
+};
+use weida_engine::{Adapter, RouteId, report};
 
 const FILTER_SYNTAX: &str =
     "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";

@@ -2,8 +2,8 @@
 //! `docs/decisions/0046-between-gateways.md#reports` lists the codes.
 
 use weida::{Error, StopReason, TransferFailure, codes};
-use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
 use weida_broker::ReadError;
+use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal};
 
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
 // to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).

@@ -24,7 +24,7 @@ pub mod metrics;
 mod routes;
 mod runtime;
 
-use weida_bridge::adapter::AnyAdapter;
+use weida_engine::adapter::AnyAdapter;
 
 #[doc(hidden)]
 pub use self::adapter::Inspector;

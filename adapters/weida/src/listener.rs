@@ -20,11 +20,11 @@ use socket2::{Domain, Socket, Type};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida::{Acceptor, Admission, Binding, ClientTrust, Publisher, Puller, Replier, ServerTls};
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{ComponentError, InheritedSocket, Instance, RouteStats};
-use weida_bridge::config::{Bind, Size};
-use weida_bridge::metrics::{MetricsScope, RefusedCause, label};
-use weida_bridge::{BoxFuture, ComponentContext, RouteId};
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{ComponentError, InheritedSocket, Instance, RouteStats};
+use weida_engine::config::{Bind, Size};
+use weida_engine::metrics::{MetricsScope, RefusedCause, label};
+use weida_engine::{BoxFuture, ComponentContext, RouteId};
 
 use self::access::ListenerAccess;
 use self::acl::ListenerAcl;

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::info;
 use weida::{Binding, BindingStats, DirectionTotals, LiveConnection, Runtime};
-use weida_bridge::adapter::{PeerConnection, WatchedCounter};
-use weida_bridge::metrics::{
+use weida_engine::adapter::{PeerConnection, WatchedCounter};
+use weida_engine::metrics::{
     self, Counter, Gauge, LatencyCounts, Metric, MetricsScope, RefusedCause, RefusedOp,
 };
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     MESSAGES: Gauge "queue_messages" ["queue"]
         "Stored messages, including those that consumers have not acknowledged.";
     BYTES: Gauge "queue_bytes" ["queue"] "Size of the stored messages.";

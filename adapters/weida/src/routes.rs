@@ -18,8 +18,8 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{Pusher, Requester, Subscriber};
-use weida_bridge::adapter::{ComponentError, ComponentSpec, Incident, RouteStats};
-use weida_bridge::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
+use weida_engine::adapter::{ComponentError, ComponentSpec, Incident, RouteStats};
+use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
 use self::queue::{ActiveQueues, QueueChanges};
 use self::resync::{forward_requests, receive_requests};

@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
-use weida_bridge::ComponentContext;
-use weida_bridge::adapter::{ComponentError, DrainPhases};
-use weida_bridge::config::files::read_small;
-use weida_bridge::config::{IdentitySettings, MIB, TrustEntry};
+use weida_engine::ComponentContext;
+use weida_engine::adapter::{ComponentError, DrainPhases};
+use weida_engine::config::files::read_small;
+use weida_engine::config::{IdentitySettings, MIB, TrustEntry};
 
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.

@@ -4,7 +4,7 @@
 //! failure.
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, Store, StoreError};
+use weida_engine::store::{Batch, CommitToken, KeyRange, Store, StoreError};
 
 pub mod faults;
 
@@ -205,7 +205,7 @@ async fn keys(store: &dyn Store, range: KeyRange, limit: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryStore;
+    use weida_engine::MemoryStore;
 
     #[tokio::test]
     async fn memory_store_passes_the_contract() {

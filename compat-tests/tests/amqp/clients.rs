@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp10::Server;
 use weida_amqp::amqp10::config::listener::{Config, EgressRoute, IngressRoute, ListenerSettings};
-use weida_bridge::config::{AuthMethod, Parsed, ServerTlsConfig};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Reply};
+use weida_engine::config::{AuthMethod, Parsed, ServerTlsConfig};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern, Reply};
 use weida_testkit::TestCa;
 
 use crate::harness::{TIMEOUT, envelope, parse_table, route};

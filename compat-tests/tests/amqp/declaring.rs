@@ -4,8 +4,8 @@ use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::amqp091::{ConnectorConfig, ExchangeSink, QueueSource};
 use weida_amqp::{AMQP, URLS};
-use weida_bridge::config::Secret;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Template};
+use weida_engine::config::Secret;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern, Template};
 
 use crate::harness::{
     DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, parse_table, route, sink, source,

@@ -9,9 +9,9 @@ use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::ExchangeSink;
-use weida_bridge::adapter::memory::EgressProbe;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::adapter::memory::EgressProbe;
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, RouteTable, Template,
 };
 use weida_testkit::eventually;

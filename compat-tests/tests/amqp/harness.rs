@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 use weida_amqp::amqp091::{Broker, Connector, ConnectorConfig, ExchangeSink, QueueSource};
 use weida_amqp::metrics::BrokerMetrics;
 use weida_amqp::{AMQP, URLS};
-use weida_bridge::config::testing::section;
-use weida_bridge::config::{Config, Diagnostics, Time};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::config::testing::section;
+use weida_engine::config::{Config, Diagnostics, Time};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, RouteId,
     Template, Topic,
 };

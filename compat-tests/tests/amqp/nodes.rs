@@ -13,9 +13,9 @@ use weida_amqp::URLS;
 use weida_amqp::amqp10::config::broker::{Broker, NodeSink, NodeSource};
 use weida_amqp::amqp10::{Connector, ConnectorConfig};
 use weida_amqp::metrics::BrokerMetrics;
-use weida_bridge::config::{Secret, Time};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::config::{Secret, Time};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
     Reply, RouteId, RouteTable,
 };

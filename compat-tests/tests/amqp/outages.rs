@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::Time;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::Time;
+use weida_engine::engine::RouteSettings;
+use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
 use weida_testkit::eventually;
 
 use crate::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, sink, source};

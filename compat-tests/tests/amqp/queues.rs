@@ -8,8 +8,8 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::{Binding, Declarations, Exchange, Queue, Topology};
-use weida_bridge::engine::{DeadLetterTarget, Rate, RouteSettings};
-use weida_bridge::{
+use weida_engine::engine::{DeadLetterTarget, Rate, RouteSettings};
+use weida_engine::{
     ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, RouteId, RouteTable, SinkHandle,
 };
 use weida_testkit::{eventually, eventually_some};

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::{Secret, Time};
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::{Secret, Time};
+use weida_engine::{ConnectionState, MemoryRouteTable, Outcome};
 use weida_testkit::{TcpRelay, eventually};
 
 use crate::harness::{Harness, TIMEOUT, broker, sink, source};

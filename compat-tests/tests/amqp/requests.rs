@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::{ExchangeSink, QueueSource};
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Reply, Template};
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern, Reply, Template};
 use weida_testkit::eventually;
 
 use crate::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, route};

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, Mechanism};
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::{ClientTlsConfig, Secret};
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::{ClientTlsConfig, Secret};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 
 use crate::harness::{Harness, TIMEOUT, broker, envelope, sink};

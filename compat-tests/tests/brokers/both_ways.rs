@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use tokio::time::timeout;
-use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
+use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::Version;
 use weida_mqtt::config::VersionChoice;
 use weida_testkit::{Process, Ready, bin, free_port};

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::Process as Gateway;
-use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
-use weida_bridge::config::Count;
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{
+use weida_engine::adapter::Process as Gateway;
+use weida_engine::adapter::status::{BrokerState, BrokerStatus};
+use weida_engine::config::Count;
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable, RetainPolicy,
     Route, RouteId, Template, Topic, WEIDA,
 };

@@ -1,10 +1,10 @@
 //! Broker outages, with and without loss of the session.
 
 use tokio::time::timeout;
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::Time;
-use weida_bridge::metrics::BROKER_SEND_WINDOW;
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::Time;
+use weida_engine::metrics::BROKER_SEND_WINDOW;
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::config::VersionChoice;
 use weida_testkit::{eventually, free_port};
 

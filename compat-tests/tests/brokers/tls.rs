@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::{Alpn, ClientTlsConfig};
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::{Alpn, ClientTlsConfig};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::config::VersionChoice;
 use weida_testkit::{TestCa, eventually, free_port};
 

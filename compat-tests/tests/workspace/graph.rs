@@ -11,30 +11,30 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-protocol", &["weida-core"]),
     ("weida", &["weida-core", "weida-protocol"]),
     ("weida-broker", &["weida-core", "weida"]),
-    ("weida-bridge", &["weida-core"]),
+    ("weida-engine", &["weida-core"]),
     ("weida-store", &[]),
-    ("weida-net", &["weida-bridge"]),
-    ("weida-login", &["weida-bridge", "weida-net"]),
-    ("weida-cluster", &["weida-bridge"]),
-    ("weida-expr", &["weida-bridge"]),
-    ("weida-mqtt", &["weida-core", "weida-bridge", "weida-net"]),
-    ("weida-nats", &["weida-core", "weida-bridge", "weida-net"]),
-    ("weida-amqp", &["weida-core", "weida-bridge", "weida-net"]),
-    ("weida-http", &["weida-core", "weida-bridge", "weida-net"]),
-    ("weida-kafka", &["weida-core", "weida-bridge", "weida-net"]),
-    ("weida-zmq", &["weida-core", "weida-bridge"]),
+    ("weida-net", &["weida-engine"]),
+    ("weida-login", &["weida-engine", "weida-net"]),
+    ("weida-cluster", &["weida-engine"]),
+    ("weida-expr", &["weida-engine"]),
+    ("weida-mqtt", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-nats", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-amqp", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-http", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-kafka", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-zmq", &["weida-core", "weida-engine"]),
     // The only adapter that may depend on the runtime.
     (
-        "weida-adapter",
-        &["weida-core", "weida", "weida-bridge", "weida-broker"],
+        "weida-native",
+        &["weida-core", "weida", "weida-engine", "weida-broker"],
     ),
     (
         "weida-gateway",
         &[
             "weida-core",
             "weida",
-            "weida-bridge",
-            "weida-adapter",
+            "weida-engine",
+            "weida-native",
             "weida-amqp",
             "weida-login",
             "weida-cluster",
@@ -48,7 +48,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "weida-zmq",
         ],
     ),
-    ("weida-testkit", &["weida-core", "weida-bridge"]),
+    ("weida-testkit", &["weida-core", "weida-engine"]),
     ("weida-identity-tests", &[]),
     ("weida-compat-tests", &[]),
 ];
@@ -57,7 +57,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 const UNREACHABLE: &[(&str, &[&str])] = &[
     ("weida-core", &["tokio", "quinn", "rustls"]),
     ("weida-protocol", &["tokio", "quinn", "rustls", "ciborium"]),
-    ("weida-bridge", &["quinn", "rustls", "weida"]),
+    ("weida-engine", &["quinn", "rustls", "weida"]),
     ("weida-mqtt", &["quinn", "weida", "weida-protocol"]),
     (
         "weida-nats",
@@ -75,7 +75,7 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
     ),
     // With the `bridge` feature. Another test checks the library without it.
     ("weida-zmq", &["weida", "weida-protocol", "quinn", "rustls"]),
-    ("weida", &["weida-bridge", "weida-mqtt", "axum", "tower"]),
+    ("weida", &["weida-engine", "weida-mqtt", "axum", "tower"]),
     (
         "weida-gateway",
         &[
@@ -182,7 +182,7 @@ fn zmq_library_depends_on_no_other_weida_crate_by_default() {
     assert!(alone.contains("tokio"), "{alone:?}");
     let ours = alone.iter().filter(|name| name.starts_with("weida"));
     assert_eq!(ours.collect::<Vec<_>>(), ["weida-zmq"]);
-    assert!(zmq_dependencies(&["--features", "bridge"]).contains("weida-bridge"));
+    assert!(zmq_dependencies(&["--features", "bridge"]).contains("weida-engine"));
 }
 
 /// Returns the names of the crates that `weida-zmq` is built from.

@@ -1,7 +1,7 @@
 //! What a gateway reports about itself in the members log.
 
 use serde::{Deserialize, Serialize};
-use weida_bridge::adapter::members::GatewayPhase;
+use weida_engine::adapter::members::GatewayPhase;
 
 use crate::{Checkpoints, Profile};
 

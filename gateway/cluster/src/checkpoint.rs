@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
-use weida_bridge::cluster::ReplicatedLog;
+use weida_engine::cluster::ReplicatedLog;
 
 use crate::record::{Kind, Record};
 use crate::{ClusterError, Profile, unavailable};

@@ -4,8 +4,8 @@
 //! the start of that pass is then enough to rebuild the store, and the rest is purged.
 
 use tokio::time::Instant;
-use weida_bridge::store::{Batch, KeyRange};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{Batch, KeyRange};
+use weida_engine::{Store, StoreError};
 
 use crate::record::MAX_PAYLOAD_BYTES;
 

@@ -17,9 +17,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
-use weida_bridge::adapter::members::GatewayPhase;
-use weida_bridge::cluster::ReplicatedLog;
-use weida_bridge::{BoxFuture, Store, StoreError};
+use weida_engine::adapter::members::GatewayPhase;
+use weida_engine::cluster::ReplicatedLog;
+use weida_engine::{BoxFuture, Store, StoreError};
 
 use crate::announcement::{Announcement, LogReport};
 use crate::roster::Roster;

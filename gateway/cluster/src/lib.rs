@@ -52,8 +52,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::{Store, StoreError};
+use weida_engine::cluster::{LogError, ReplicatedLog};
+use weida_engine::{Store, StoreError};
 
 pub use self::checkpoint::{Checkpoint, Checkpoints};
 pub use self::coordinator::{Coordinator, LocalCopy, Ownership};

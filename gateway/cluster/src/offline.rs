@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::store::Batch;
-use weida_bridge::{MemoryStore, Store};
+use weida_engine::cluster::{LogError, ReplicatedLog};
+use weida_engine::store::Batch;
+use weida_engine::{MemoryStore, Store};
 
 use crate::checkpoint::last_profile;
 use crate::compaction::Pass;

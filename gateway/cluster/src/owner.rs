@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::store::{Batch, Write};
-use weida_bridge::{BoxFuture, Store, StoreError};
+use weida_engine::store::{Batch, Write};
+use weida_engine::{BoxFuture, Store, StoreError};
 
 use crate::compaction::{Compaction, Pass};
 use crate::record::{Kind, MAX_PAYLOAD_BYTES, Record, encode_writes};

@@ -9,8 +9,8 @@
 //! Every version must keep `sequence` in the same place.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use weida_bridge::cluster::MAX_RECORD_BYTES;
-use weida_bridge::store::{Batch, Write};
+use weida_engine::cluster::MAX_RECORD_BYTES;
+use weida_engine::store::{Batch, Write};
 
 /// The format version of the records and of the rows in them. Raise it with that of the store.
 pub(crate) const VERSION: u8 = 3;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::adapter::members::GatewayPhase;
+use weida_engine::adapter::members::GatewayPhase;
 
 use crate::announcement::{Announcement, LogReport};
 use crate::{Checkpoint, ClusterError, heartbeat_interval};

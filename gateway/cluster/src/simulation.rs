@@ -19,9 +19,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::cluster::{LogError, ReplicatedLog};
-use weida_bridge::store::KeyRange;
-use weida_bridge::{BoxFuture, MemoryStore, Store, StoreError};
+use weida_engine::cluster::{LogError, ReplicatedLog};
+use weida_engine::store::KeyRange;
+use weida_engine::{BoxFuture, MemoryStore, Store, StoreError};
 
 use crate::{Checkpoints, ClusterError, LocalCopy, Member, PAUSE, PortProbe, Profile};
 

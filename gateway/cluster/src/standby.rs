@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, sleep, timeout};
-use weida_bridge::StoreError;
-use weida_bridge::cluster::LogError;
-use weida_bridge::store::{Batch, KeyRange};
+use weida_engine::StoreError;
+use weida_engine::cluster::LogError;
+use weida_engine::store::{Batch, KeyRange};
 
 use crate::checkpoint::missing;
 use crate::owner::{Owner, Tail, until};

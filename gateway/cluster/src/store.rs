@@ -6,8 +6,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats};
-use weida_bridge::{BoxFuture, Store, StoreError};
+use weida_engine::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats};
+use weida_engine::{BoxFuture, Store, StoreError};
 
 /// A batch that waits for the owner's task.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! Derives the state of the cluster from the announcements.
 
-use weida_bridge::adapter::members::{GatewayPhase, GatewayRole, GatewayView};
+use weida_engine::adapter::members::{GatewayPhase, GatewayRole, GatewayView};
 
 use crate::Checkpoints;
 use crate::announcement::Announcement;

@@ -7,7 +7,7 @@ use std::hint::black_box;
 use std::io::Write as _;
 
 use tokio::time::Instant;
-use weida_bridge::{Envelope, Topic, WEIDA};
+use weida_engine::{Envelope, Topic, WEIDA};
 use weida_expr::{Expression, Expressions, Pipeline, Verdict};
 
 const FILTER: &str = r#"json.temp > 30 && json.status == "ok""#;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use cel::ExecutionError;
-use weida_bridge::{DropCause, HeadersError};
+use weida_engine::{DropCause, HeadersError};
 
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_PARTS, MAX_STEPS, VARIABLES};
 

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{Envelope, Topic, WEIDA};
+use weida_engine::{Envelope, Topic, WEIDA};
 
 use crate::{CompileProblem, Expression, Expressions, Pipeline, Verdict};
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use cel::common::value::Val;
-use weida_bridge::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected};
+use weida_engine::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected};
 
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};

@@ -6,7 +6,7 @@ use cel::common::types::{CelBool, CelInt, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError, Value};
-use weida_bridge::{ResponseEvaluator, ResponseStatus};
+use weida_engine::{ResponseEvaluator, ResponseStatus};
 
 use crate::document::{self, Document};
 use crate::error::{CompileError, EvalProblem};

@@ -8,7 +8,7 @@ use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError, IdedExpr, Value};
-use weida_bridge::{Envelope, Principal};
+use weida_engine::{Envelope, Principal};
 
 use crate::document::{self, Document, Projection};
 use crate::error::{EvalProblem, shorten};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use cel::common::types::{CelList, CelMap, CelMapKey};
 use cel::common::value::Val;
-use weida_bridge::{Envelope, HeadersError};
+use weida_engine::{Envelope, HeadersError};
 
 use crate::error::EvalProblem;
 use crate::{MAX_PARTS, output};

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tokio::time::Instant;
-use weida_bridge::message::names::syntax::MQTT;
-use weida_bridge::{Envelope, Topic};
+use weida_engine::message::names::syntax::MQTT;
+use weida_engine::{Envelope, Topic};
 
 use crate::{
     CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types, Verdict, fuzzing,

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 use tracing::warn;
-use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError, address_group};
-use weida_bridge::config::Secret;
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, address_group};
+use weida_engine::config::Secret;
 use weida_net::UrlError;
 
 use crate::cache::Cache;

@@ -1,7 +1,7 @@
 //! Builds an identity from the claims of a token or of a callout response.
 
 use serde_json::{Map, Value};
-use weida_bridge::access::auth::Identity;
+use weida_engine::access::auth::Identity;
 
 /// The most claims that an identity keeps.
 const MAX_CLAIMS: usize = 64;

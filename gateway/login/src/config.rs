@@ -5,8 +5,8 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::{DAY, Diagnostics, FilePath, OneOrMany, Secret, Section, Time, files};
-use weida_bridge::report;
+use weida_engine::config::{DAY, Diagnostics, FilePath, OneOrMany, Secret, Section, Time, files};
+use weida_engine::report;
 
 use crate::http::parse_url;
 use crate::keys::{KeySet, MIN_SECRET_BYTES};

@@ -10,12 +10,12 @@ use arc_swap::ArcSwap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
-use weida_bridge::BoxFuture;
-use weida_bridge::access::auth::scram::{Key, Verifier, sign};
-use weida_bridge::access::auth::{
+use weida_engine::BoxFuture;
+use weida_engine::access::auth::scram::{Key, Verifier, sign};
+use weida_engine::access::auth::{
     Authenticator, ClientInfo, Identity, Login, LoginError, Security, address_group,
 };
-use weida_bridge::config::AuthMethod;
+use weida_engine::config::AuthMethod;
 
 use crate::CredentialConfig;
 use crate::cache::Cache;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use weida_bridge::access::auth::address_group;
+use weida_engine::access::auth::address_group;
 
 /// A semaphore with one wait queue per source address.
 ///

@@ -3,7 +3,7 @@
 use data_encoding::BASE64URL_NOPAD;
 use http::StatusCode;
 use ring::hmac;
-use weida_bridge::config::Secret;
+use weida_engine::config::Secret;
 
 use crate::jwt::{self, Issuer};
 use crate::keys::KeySet;

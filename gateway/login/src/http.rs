@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, Request, StatusCode};
-use weida_bridge::config::{ClientTlsConfig, FilePath};
+use weida_engine::config::{ClientTlsConfig, FilePath};
 pub(crate) use weida_net::http::parse_url;
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpProxy, HttpTls, read_body,

@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Header, Validation};
 use serde_json::{Map, Value};
-use weida_bridge::access::auth::{Identity, LoginError};
-use weida_bridge::config::MIB;
-use weida_bridge::config::files::read_small;
+use weida_engine::access::auth::{Identity, LoginError};
+use weida_engine::config::MIB;
+use weida_engine::config::files::read_small;
 
 pub(crate) use self::jwks::Jwks;
 use crate::keys::KeySet;

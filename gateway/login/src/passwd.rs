@@ -12,8 +12,8 @@ use std::io::{self, Write as _};
 use std::ops::Range;
 use std::path::Path;
 
-use weida_bridge::config::GIB;
-use weida_bridge::config::files::read_small;
+use weida_engine::config::GIB;
+use weida_engine::config::files::read_small;
 
 use self::argon2_pool::Argon2Pool;
 pub(crate) use self::checker::PasswordChecker;

@@ -20,7 +20,7 @@ use data_encoding::HEXLOWER;
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use weida_bridge::access::auth::{self, Login, Security};
+use weida_engine::access::auth::{self, Login, Security};
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
 use super::listener::{ClientInfo, Origin};

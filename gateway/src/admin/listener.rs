@@ -22,8 +22,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use weida_bridge::access::auth::{Admission, Permit};
-use weida_bridge::config::{Count, Limits};
+use weida_engine::access::auth::{Admission, Permit};
+use weida_engine::config::{Count, Limits};
 use weida_net::{ServerTls, TlsClient};
 
 use super::tls::{MaybeTlsStream, Stream};

@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::task::JoinError;
 use utoipa::ToSchema;
-use weida_bridge::config::Diagnostic;
+use weida_engine::config::Diagnostic;
 
 use crate::monitor::DiagnosticSchema;
 

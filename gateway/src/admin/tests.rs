@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::pressure::PressureLevel;
-use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
-use weida_bridge::adapter::{AnySpec, FanOut, TopicDrops};
-use weida_bridge::config::Secret;
-use weida_bridge::metrics::{self as names, MetricsScope};
-use weida_bridge::{ConnectionState, Envelope, GatewayId, MemoryRouteTable, Outcome, Topic};
 use weida_core::Fingerprint;
+use weida_engine::adapter::pressure::PressureLevel;
+use weida_engine::adapter::status::{BrokerState, BrokerStatus};
+use weida_engine::adapter::{AnySpec, FanOut, TopicDrops};
+use weida_engine::config::Secret;
+use weida_engine::metrics::{self as names, MetricsScope};
+use weida_engine::{ConnectionState, Envelope, GatewayId, MemoryRouteTable, Outcome, Topic};
 
 use self::adapter::{FakeState, SLASHES};
 use super::*;
@@ -238,7 +238,7 @@ fn readyz_tracks_startup_store_memory_and_drain() {
     assert_eq!((code, body.contains("the store cannot write")), (503, true));
     fake_state.store_fails.store(false, Ordering::Relaxed);
     assert_eq!(ready("/readyz").0, 200);
-    let pressure = weida_bridge::Pressure::default();
+    let pressure = weida_engine::Pressure::default();
     state.set_pressure(pressure.clone());
     for (level, code) in [(PressureLevel::Full, 503), (PressureLevel::High, 200)] {
         pressure.set(level);
@@ -287,7 +287,7 @@ fn all_series_exist_at_startup() {
             "missing: {line}\n{text}"
         );
     }
-    for cause in weida_bridge::DropCause::ALL {
+    for cause in weida_engine::DropCause::ALL {
         let series = format!(
             r#"route_dropped_total{{route="up",cause="{}"}} 0"#,
             cause.as_str()
@@ -341,7 +341,7 @@ async fn route_counters_appear_in_the_metrics() {
     let state = state();
     let route = Arc::clone(&state.routes()[0]);
     deliver_with_retry(&route, Outcome::Unavailable).await;
-    let dropped = Outcome::Dropped(weida_bridge::DropCause::QueueFull);
+    let dropped = Outcome::Dropped(weida_engine::DropCause::QueueFull);
     route.engine().discard(5, &dropped);
     let text = state.render_metrics().unwrap();
     for line in [

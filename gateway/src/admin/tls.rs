@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 use weida_net::{ServerTls, TlsClient};
 
 pub(super) type Stream = Either<TcpStream, UnixStream>;

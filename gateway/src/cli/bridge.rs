@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::setup::{EndSetup, Field, Selection};
+use weida_engine::adapter::setup::{EndSetup, Field, Selection};
 
 use self::progress::Progress;
 use super::check::guarantee;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use tokio::time::{Instant, sleep};
-use weida_bridge::metrics::RouteState;
+use weida_engine::metrics::RouteState;
 
 use self::clients::{ClientError, Receiver, Sender};
 use super::terminal;

@@ -6,7 +6,7 @@ mod url;
 use std::fmt;
 use std::path::PathBuf;
 
-use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
+use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
 
 pub(super) use self::clients::TestCommands;
 pub(super) use self::url::{BrokerUrl, Login, UrlError, url_forms, without_login};

@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE};
 use hyper::{Request, Response, Uri};
 use tokio::time::{Instant, timeout, timeout_at};
-use weida_bridge::config::ClientTlsConfig;
+use weida_engine::config::ClientTlsConfig;
 use weida_net::http::{
     self, HttpClient, HttpEndpoint, HttpOptions, HttpProxy, HttpTls, ResponseBody, URLS, full_body,
 };

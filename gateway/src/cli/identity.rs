@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weida::Fingerprint;
-use weida_bridge::config::{Bind, IdentitySettings};
+use weida_engine::config::{Bind, IdentitySettings};
 
 use super::{Exit, GlobalArgs, terminal};
 use crate::config::Config;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use weida_bridge::adapter::import::Conversion;
+use weida_engine::adapter::import::Conversion;
 
 use super::{Exit, config_input, terminal};
 use crate::config::{DEFAULT_FILE, load_text};

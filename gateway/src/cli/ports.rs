@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Result};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
-use weida_bridge::config::Bind;
+use weida_engine::config::Bind;
 
 use crate::config::Config;
 

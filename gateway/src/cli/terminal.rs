@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io::Write as _;
 
-use weida_bridge::config::Diagnostics;
+use weida_engine::config::Diagnostics;
 
 use super::Exit;
 use crate::telemetry::logging::use_color;

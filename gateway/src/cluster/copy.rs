@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{BoxFuture, Store, StoreError};
 use weida_cluster::{Checkpoints, ClusterStatus, LocalCopy};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{BoxFuture, Store, StoreError};
 
 use super::Cluster;
 use crate::storage::log;

@@ -1,8 +1,8 @@
 //! The row with the [`GatewayId`] that all gateways of a cluster use while they are active.
 
 use bytes::Bytes;
-use weida_bridge::store::Batch;
-use weida_bridge::{GatewayId, Store};
+use weida_engine::store::Batch;
+use weida_engine::{GatewayId, Store};
 
 use crate::process::{RunError, storage_failure};
 
@@ -34,7 +34,7 @@ pub(super) async fn read_or_insert(
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryStore;
+    use weida_engine::MemoryStore;
 
     use super::*;
 

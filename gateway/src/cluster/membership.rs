@@ -7,10 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use weida_bridge::adapter::members::GatewayPhase::{Joining, Leaving, Running, Silent};
-use weida_bridge::adapter::members::GatewayRole;
-use weida_bridge::metrics::DescriptorEncoder;
 use weida_cluster::{ClusterStatus, LostLog};
+use weida_engine::adapter::members::GatewayPhase::{Joining, Leaving, Running, Silent};
+use weida_engine::adapter::members::GatewayRole;
+use weida_engine::metrics::DescriptorEncoder;
 
 use super::notes;
 use crate::monitor::{Alarm, ClusterView, GatewayState, Membership, alarm};
@@ -21,7 +21,7 @@ const OUTAGE_DELAY: Duration = Duration::from_secs(10);
 
 /// The metrics of a cluster, as one gateway sees it.
 pub(super) mod metrics {
-    weida_bridge::metrics! {
+    weida_engine::metrics! {
         GATEWAYS: Gauge "cluster_gateways" ["state"]
             "Gateways of the cluster by state: joining, running, leaving or silent.";
         ACTIVE: Gauge "cluster_active" [] "1 on the active gateway, and 0 on a standby.";

@@ -33,10 +33,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
-use weida_bridge::GatewayId;
-use weida_bridge::cluster::{LogError, LogPart, ReplicatedLog};
-use weida_bridge::store::key_hash;
 use weida_cluster::{ClusterError, ClusterStatus, Coordinator, Ownership, Profile, retry};
+use weida_engine::GatewayId;
+use weida_engine::cluster::{LogError, LogPart, ReplicatedLog};
+use weida_engine::store::key_hash;
 use zeroize::Zeroizing;
 
 use self::copy::CopyFolder;

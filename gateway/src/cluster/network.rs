@@ -24,9 +24,9 @@ use weida::{
     AcceptedConnection, AccessPolicy, Binding, ClientTls, DeniedAccess, Identity, Limits,
     PeerIdentity, ReconnectPolicy, Requester, Runtime, RuntimeConfig, ServerTls, Trust,
 };
-use weida_bridge::BoxFuture;
-use weida_bridge::adapter::members::GatewayPhase;
 use weida_cluster::{ClusterStatus, PortProbe};
+use weida_engine::BoxFuture;
+use weida_engine::adapter::members::GatewayPhase;
 
 use super::address::{Addresses, unspecified};
 use crate::process::{RunError, fatal};

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
-use weida_bridge::access::auth::SharedFailures;
-use weida_bridge::adapter::members::{GatewayPhase, GatewayView};
-use weida_bridge::store::key_hash;
 use weida_cluster::ClusterStatus;
+use weida_engine::access::auth::SharedFailures;
+use weida_engine::adapter::members::{GatewayPhase, GatewayView};
+use weida_engine::store::key_hash;
 
 use crate::config::settings::Settings;
 use crate::monitor::{BanRecord, GatewayState};

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_bridge::cluster::{LogPart, ReplicatedLog};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::Batch;
-use weida_bridge::{MemoryStore, Store};
 use weida_cluster::{Checkpoints, Restore, erase, read_log, retry, wait_for_silence};
+use weida_engine::cluster::{LogPart, ReplicatedLog};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::store::Batch;
+use weida_engine::{MemoryStore, Store};
 
 use super::{Cluster, gateway_id};
 use crate::config::{StoreSettings, SyncMode};

@@ -2,11 +2,11 @@
 
 mod overlap;
 
-use weida_bridge::access::acl::{AclRule, fill_variables};
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::report;
+use weida_engine::access::acl::{AclRule, fill_variables};
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{AnyAdapter, AnyInstance, RoleKind};
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::report;
 use weida_login::CredentialConfig;
 
 use super::names::{check_reference, names};

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::{
+use weida_engine::config::{
     Bind, ClientAuth, Diagnostics, FilePath, Secret, Section, ServerTlsConfig,
 };
-use weida_bridge::report;
+use weida_engine::report;
 
 use super::names::warn_unused;
 use super::{Role, parse_tokens};

@@ -7,10 +7,10 @@ use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weida_bridge::adapter::{AnyEnd, AnySpec, RoleKind};
-use weida_bridge::cluster::{LogPart, LogSpec};
-use weida_bridge::config::{Count, Diagnostics, Parsed, Section, Time};
-use weida_bridge::report;
+use weida_engine::adapter::{AnyEnd, AnySpec, RoleKind};
+use weida_engine::cluster::{LogPart, LogSpec};
+use weida_engine::config::{Count, Diagnostics, Parsed, Section, Time};
+use weida_engine::report;
 
 use super::RouteConfig;
 use super::names::{check_reference, names, warn_unused};

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weida_bridge::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RoleKind};
-use weida_bridge::config::{
+use weida_engine::adapter::{AnyAdapter, AnyInstance, GatewaySettings, RoleKind};
+use weida_engine::config::{
     BrokerConfig, Diagnostics, ListenerConfig, Reader, Section, hints, schema,
 };
-use weida_bridge::report;
+use weida_engine::report;
 
 use self::address::{report_joined_urls, report_missing_address};
 use self::listener::{check_addresses, check_listener};

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::adapter::{AnyInstance, AnySpec, RouteEnd};
-use weida_bridge::config::{
+use weida_engine::adapter::{AnyInstance, AnySpec, RouteEnd};
+use weida_engine::config::{
     Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, parse_size,
 };
-use weida_bridge::report;
+use weida_engine::report;
 
 use super::names::{check_reference, names, unique_name};
 use super::{Config, RouteConfig, machine};

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use weida_bridge::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
-use weida_bridge::config::files::FileSnapshot;
-use weida_bridge::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
-use weida_bridge::report;
+use weida_engine::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
+use weida_engine::config::files::FileSnapshot;
+use weida_engine::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
+use weida_engine::report;
 
 #[cfg(feature = "cluster")]
 use super::cluster_table;

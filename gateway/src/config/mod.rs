@@ -26,9 +26,9 @@ mod tokens;
 
 use std::sync::Arc;
 
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
-pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{AnyInstance, AnySpec, GatewaySettings};
+pub use weida_engine::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 use weida_login::CredentialConfig;
 
 pub use self::admin::{AdminConfig, AdminSocket};

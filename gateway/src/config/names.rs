@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weida_bridge::config::{Diagnostics, Section, nearest};
-use weida_bridge::report;
+use weida_engine::config::{Diagnostics, Section, nearest};
+use weida_engine::report;
 
 const MAX_NAME_BYTES: usize = 64;
 

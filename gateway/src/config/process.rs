@@ -6,11 +6,11 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{
+use weida_engine::config::{
     Context, Count, Diagnostics, FilePath, GIB, HOUR, IdentitySettings, MIB, SECOND, Section, Size,
     Time, TrustEntry, files,
 };
-use weida_bridge::report;
+use weida_engine::report;
 use weida_net::check;
 
 use super::names::warn_unused;

@@ -4,8 +4,8 @@
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
-use weida_bridge::adapter::{AnyAdapter, AnyEnd};
-use weida_bridge::config::{Section, schema};
+use weida_engine::adapter::{AnyAdapter, AnyEnd};
+use weida_engine::config::{Section, schema};
 
 use super::Config;
 use super::schema::{TableSchema, tables};

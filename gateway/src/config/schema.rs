@@ -1,10 +1,10 @@
 //! Builds the schemas of all configuration tables, and the JSON Schema of the whole file.
 
 use serde_json::{Value, json};
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{AnyAdapter, RoleKind};
-use weida_bridge::config::schema::{self, KnownKey, ordered};
-use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{AnyAdapter, RoleKind};
+use weida_engine::config::schema::{self, KnownKey, ordered};
+use weida_engine::config::{BrokerConfig, Limits, ListenerConfig};
 use weida_login::CredentialConfig;
 
 use super::admin::AdminTable;

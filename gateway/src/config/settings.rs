@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
-use weida_bridge::config::{Diagnostics, Location, Section, is_secret, mask_query, mask_urls};
+use weida_engine::config::{Diagnostics, Location, Section, is_secret, mask_query, mask_urls};
 
 /// The text that is shown in place of a secret.
 pub const REDACTED: &str = "<redacted>";

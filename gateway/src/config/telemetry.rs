@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
-use weida_bridge::config::{Count, Diagnostics, FilePath, GIB, KIB, MIB, Ratio, Section, Size};
-use weida_bridge::report;
+use weida_engine::config::{Count, Diagnostics, FilePath, GIB, KIB, MIB, Ratio, Section, Size};
+use weida_engine::report;
 
 use super::names::warn_unused;
 

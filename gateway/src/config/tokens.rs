@@ -4,7 +4,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use weida_bridge::config::Secret;
+use weida_engine::config::Secret;
 
 /// A set of permissions. Each role includes the ones before it.
 #[derive(

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use weida_bridge::adapter::{AnyInstance, RoleKind};
-use weida_bridge::metrics::{MetricsScope, TLS_CERTIFICATE_EXPIRY, label};
+use weida_engine::adapter::{AnyInstance, RoleKind};
+use weida_engine::metrics::{MetricsScope, TLS_CERTIFICATE_EXPIRY, label};
 use weida_net::certificate_expiry;
 
 use super::GatewayState;
@@ -94,7 +94,7 @@ impl GatewayState {
         let active = self.active_config.load();
         let index = active.position(RoleKind::Broker, name);
         let paths = index.map(|index| active.instances()[index].section.files());
-        weida_bridge::config::files::revision(paths.unwrap_or_default())
+        weida_engine::config::files::revision(paths.unwrap_or_default())
     }
 
     /// Returns the active configuration, once there is one.

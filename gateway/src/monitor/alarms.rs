@@ -10,10 +10,10 @@ use serde_json::json;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use utoipa::ToSchema;
-use weida_bridge::RouteId;
-use weida_bridge::adapter::Incident;
-use weida_bridge::adapter::pressure::PressureLevel;
-use weida_bridge::metrics::{RefusedCause, RouteState, STORE_ERRORS};
+use weida_engine::RouteId;
+use weida_engine::adapter::Incident;
+use weida_engine::adapter::pressure::PressureLevel;
+use weida_engine::metrics::{RefusedCause, RouteState, STORE_ERRORS};
 use weida_login::Credentials;
 
 use super::GatewayState;

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 use utoipa::ToSchema;
-use weida_bridge::access::auth::{Ban, ClientSelector, Security};
-use weida_bridge::store::Batch;
-use weida_bridge::{Store, StoreError};
+use weida_engine::access::auth::{Ban, ClientSelector, Security};
+use weida_engine::store::Batch;
+use weida_engine::{Store, StoreError};
 
 /// The most bans. Each login is compared with all of them.
 const MAX_BANS: usize = 10_000;
@@ -260,8 +260,8 @@ impl BanList {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryStore;
-    use weida_bridge::access::auth::{ClientInfo, Identity};
+    use weida_engine::MemoryStore;
+    use weida_engine::access::auth::{ClientInfo, Identity};
 
     use super::*;
 

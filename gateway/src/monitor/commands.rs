@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use utoipa::ToSchema;
-use weida_bridge::config::Diagnostic;
+use weida_engine::config::Diagnostic;
 
 use crate::config::settings::Change;
 

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::Reason;
-use weida_bridge::adapter::status::{BrokerState, BrokerStatus};
-use weida_bridge::adapter::{AnyAdapter, AnyComponent, RoleKind};
-use weida_bridge::config::Bind;
+use weida_engine::Reason;
+use weida_engine::adapter::status::{BrokerState, BrokerStatus};
+use weida_engine::adapter::{AnyAdapter, AnyComponent, RoleKind};
+use weida_engine::config::Bind;
 
 use super::GatewayState;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::adapter::{QueueInfo, QueueKind};
-use weida_bridge::config::{GIB, KIB, MIB};
-use weida_bridge::store::StoreSpace;
+use weida_engine::adapter::{QueueInfo, QueueKind};
+use weida_engine::config::{GIB, KIB, MIB};
+use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
 use super::alarms::{Alarm, alarm};

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::Counters;
+use weida_engine::Counters;
 
 use super::samples::TrafficRate;
 
@@ -241,7 +241,7 @@ impl PointRing {
 mod tests {
     use std::time::Duration;
 
-    use weida_bridge::{DropCause, Engine, Outcome};
+    use weida_engine::{DropCause, Engine, Outcome};
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::adapter::members::{GatewayRole, GatewayView};
-use weida_bridge::metrics::DescriptorEncoder;
+use weida_engine::adapter::members::{GatewayRole, GatewayView};
+use weida_engine::metrics::DescriptorEncoder;
 
 use super::{Alarm, GatewayState};
 

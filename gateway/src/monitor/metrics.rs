@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::counter::ConstCounter;
-use weida_bridge::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
+use weida_engine::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
 
 use super::route_metrics::RouteMetrics;
 use super::{FillLevel, GatewayState};

@@ -28,12 +28,12 @@ use std::time::{Duration, SystemTime};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde_json::json;
 use tokio::time::Instant;
-use weida_bridge::adapter::clients::ClientRegistry;
-use weida_bridge::adapter::pressure::PressureLevel;
-use weida_bridge::adapter::{Peers, Queues};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
+use weida_engine::adapter::clients::ClientRegistry;
+use weida_engine::adapter::pressure::PressureLevel;
+use weida_engine::adapter::{Peers, Queues};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{Pressure, Rejection};
 
 use super::route::RouteHandle;
 use crate::route::registry::{RejectionSink, RouteRegistry};

@@ -1,6 +1,6 @@
 //! Decides whether a load balancer should send clients to the gateway.
 
-use weida_bridge::adapter::pressure::PressureLevel;
+use weida_engine::adapter::pressure::PressureLevel;
 
 use super::{GatewayState, alarms};
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::Rejection;
+use weida_engine::Rejection;
 
 /// Maximum number of entries.
 const MAX_ENTRIES: usize = 10_000;
@@ -150,7 +150,7 @@ impl RejectionLog {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::metrics::RefusedOp;
+    use weida_engine::metrics::RefusedOp;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwapOption;
-use weida_bridge::metrics::{Counter, MetricsScope, RELOADS};
+use weida_engine::metrics::{Counter, MetricsScope, RELOADS};
 
 use crate::config::ConfigSource;
 

@@ -1,6 +1,6 @@
 //! The counters behind `admin_requests_total`. Label values never come from a client.
 
-use weida_bridge::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
+use weida_engine::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
 
 /// The values of the label `handler`. The last one is used for all other paths.
 const HANDLERS: [&str; 25] = [

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::adapter::Retirement;
+use weida_engine::adapter::Retirement;
 
 use super::GatewayState;
 use crate::route::registry::RouteRegistry;

@@ -7,9 +7,9 @@ use prometheus_client::encoding::EncodeMetric;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::time::Instant;
-use weida_bridge::Counters;
-use weida_bridge::adapter::LoopKind;
-use weida_bridge::metrics::{
+use weida_engine::Counters;
+use weida_engine::adapter::LoopKind;
+use weida_engine::metrics::{
     self, Collector, CopyDropCause, DescriptorEncoder, Metric, RefusedCause, ReportLossCause,
     RetryCause, RouteState,
 };

@@ -10,9 +10,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::adapter::status::NOT_CONNECTED;
-use weida_bridge::metrics::RouteState;
-use weida_bridge::{Counters, RouteId};
+use weida_engine::adapter::status::NOT_CONNECTED;
+use weida_engine::metrics::RouteState;
+use weida_engine::{Counters, RouteId};
 
 use super::GatewayState;
 use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};

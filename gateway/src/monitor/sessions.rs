@@ -7,9 +7,9 @@
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::Principal;
-use weida_bridge::adapter::clients::{Client, ClientRegistry};
-use weida_bridge::adapter::{AnyAdapter, ClientSession, RoleKind};
+use weida_engine::Principal;
+use weida_engine::adapter::clients::{Client, ClientRegistry};
+use weida_engine::adapter::{AnyAdapter, ClientSession, RoleKind};
 
 use super::GatewayState;
 

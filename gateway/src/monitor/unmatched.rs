@@ -13,11 +13,11 @@ use strsim::osa_distance;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::TopicSyntax;
-use weida_bridge::adapter::setup::{ClientTarget, Selection};
-use weida_bridge::adapter::{AnyEnd, RoleKind};
-use weida_bridge::engine::Unroutable;
-use weida_bridge::metrics::RouteState;
+use weida_engine::TopicSyntax;
+use weida_engine::adapter::setup::{ClientTarget, Selection};
+use weida_engine::adapter::{AnyEnd, RoleKind};
+use weida_engine::engine::Unroutable;
+use weida_engine::metrics::RouteState;
 
 use super::GatewayState;
 use crate::config::RouteConfig;

@@ -8,7 +8,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::TICK;
 use super::files::CHECK_INTERVAL;

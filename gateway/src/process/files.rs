@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use weida_bridge::config::TrustEntry;
-use weida_bridge::config::files::{is_in_snapshot_scope, open_regular, read_small};
+use weida_engine::config::TrustEntry;
+use weida_engine::config::files::{is_in_snapshot_scope, open_regular, read_small};
 use weida_login::CredentialConfig;
 use zeroize::Zeroizing;
 

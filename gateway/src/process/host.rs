@@ -107,7 +107,7 @@ impl DataDir {
         let host = read("hostname")?;
         let device = file.dev().to_be_bytes();
         let inode = file.ino().to_be_bytes();
-        let hash = weida_bridge::store::key_hash(&[&boot, &host, &device, &inode]);
+        let hash = weida_engine::store::key_hash(&[&boot, &host, &device, &inode]);
         hash.first_chunk().copied().map(u64::from_be_bytes)
     }
 }

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use tracing::info;
 use weida::Fingerprint;
-use weida_bridge::GatewayId;
-use weida_bridge::config::{IdentitySettings, MIB, files};
+use weida_engine::GatewayId;
+use weida_engine::config::{IdentitySettings, MIB, files};
 use zeroize::Zeroizing;
 
 use crate::storage::log::create_private_dir;

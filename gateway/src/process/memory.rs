@@ -13,8 +13,8 @@ use arc_swap::ArcSwap;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::Pressure;
-use weida_bridge::adapter::pressure::PressureLevel;
+use weida_engine::Pressure;
+use weida_engine::adapter::pressure::PressureLevel;
 
 use crate::config::MemoryLimits;
 use crate::monitor::GatewayState;

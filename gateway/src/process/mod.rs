@@ -29,10 +29,10 @@ use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::config::files::{FileSnapshot, is_in_snapshot};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{Pressure, TaskScope};
 use weida_core::Fingerprint;
+use weida_engine::config::files::{FileSnapshot, is_in_snapshot};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{Pressure, TaskScope};
 
 use self::files::FileDigests;
 pub(crate) use self::host::DataDir;

@@ -13,9 +13,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
-use weida_bridge::TaskScope;
-use weida_bridge::config::files::FileSnapshot;
-use weida_bridge::config::{Diagnostic, Diagnostics, Location};
+use weida_engine::TaskScope;
+use weida_engine::config::files::FileSnapshot;
+use weida_engine::config::{Diagnostic, Diagnostics, Location};
 use weida_net::PreparedTls;
 
 use super::files::FileDigests;

@@ -6,9 +6,9 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Identity;
-use weida_bridge::adapter::Process;
-use weida_bridge::adapter::source_state::SourceStates;
-use weida_bridge::{GatewayId, Pressure};
+use weida_engine::adapter::Process;
+use weida_engine::adapter::source_state::SourceStates;
+use weida_engine::{GatewayId, Pressure};
 
 use super::sockets::Sockets;
 use super::{RunError, fatal, storage_failure};

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use listenfd::ListenFd;
-use weida_bridge::adapter::InheritedSocket;
+use weida_engine::adapter::InheritedSocket;
 
 /// The inherited sockets, by listener name.
 #[derive(Debug, Default)]

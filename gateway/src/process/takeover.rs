@@ -9,7 +9,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use tokio_util::sync::DropGuard;
-use weida_bridge::{BoxFuture, GatewayId, Store};
+use weida_engine::{BoxFuture, GatewayId, Store};
 
 use super::resources::Resources;
 use super::sockets::Sockets;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::RouteId;
-use weida_bridge::metrics::{CopyDropCause, ReportLossCause, label};
+use weida_engine::RouteId;
+use weida_engine::metrics::{CopyDropCause, ReportLossCause, label};
 
 use crate::config::Config;
 use crate::monitor::GatewayState;

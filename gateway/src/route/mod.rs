@@ -23,22 +23,22 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::access::acl::{AclRule, StoredPublish};
-use weida_bridge::access::auth::Security;
-use weida_bridge::adapter::pressure::PressureLevel;
-use weida_bridge::adapter::{
+use weida_core::Filter;
+use weida_engine::access::acl::{AclRule, StoredPublish};
+use weida_engine::access::auth::Security;
+use weida_engine::adapter::pressure::PressureLevel;
+use weida_engine::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
-use weida_bridge::engine::{
+use weida_engine::engine::{
     End, Overflow, Parts, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span,
 };
-use weida_bridge::message::reserved::QUEUE_HEADER;
-use weida_bridge::metrics::RouteState;
-use weida_bridge::{
+use weida_engine::message::reserved::QUEUE_HEADER;
+use weida_engine::metrics::RouteState;
+use weida_engine::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
     RouteId,
 };
-use weida_core::Filter;
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
-use weida_bridge::RouteId;
-use weida_bridge::engine::RouteStore as _;
+use weida_engine::RouteId;
+use weida_engine::engine::RouteStore as _;
 
 use super::RouteShared;
 use crate::storage::{RouteStorage, SpoolPage};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use weida_bridge::adapter::RETURN_SUFFIX;
+use weida_engine::adapter::RETURN_SUFFIX;
 
 use crate::config::DEAD_LETTER_SUFFIX;
 

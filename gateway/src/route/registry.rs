@@ -21,14 +21,14 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::{
+use weida_core::Filter;
+use weida_engine::adapter::{
     AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
 };
-use weida_bridge::engine::{Rate, RateLimiter};
-use weida_bridge::{
+use weida_engine::engine::{Rate, RateLimiter};
+use weida_engine::{
     Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
 };
-use weida_core::Filter;
 
 use super::{RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};

@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use tokio::time::Instant;
-use weida_bridge::engine::RouteEnds;
-use weida_bridge::{Envelope, Outcome, SourceHandle};
+use weida_engine::engine::RouteEnds;
+use weida_engine::{Envelope, Outcome, SourceHandle};
 
 use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
-use weida_bridge::adapter::RouteStats;
-use weida_bridge::message::envelope::Sample;
-use weida_bridge::{
+use weida_engine::adapter::RouteStats;
+use weida_engine::message::envelope::Sample;
+use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
 };

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tracing::warn;
-use weida_bridge::StoreError;
-use weida_bridge::engine::{SpoolContents, SpoolLock};
+use weida_engine::StoreError;
+use weida_engine::engine::{SpoolContents, SpoolLock};
 
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
 use crate::storage::RouteStorage;
@@ -128,7 +128,7 @@ impl RouteShared {
                 else {
                     continue;
                 };
-                let apply = |filter: &dyn weida_bridge::engine::RouteFilter| {
+                let apply = |filter: &dyn weida_engine::engine::RouteFilter| {
                     filter.apply(&mut envelope, Some(old.engine.id())).is_ok()
                 };
                 if filter.as_deref().is_none_or(apply) {

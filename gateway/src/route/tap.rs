@@ -18,8 +18,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use weida_bridge::engine::{Span, SpanEvent};
-use weida_bridge::{Envelope, MessageId, Outcome, Reason, Route};
+use weida_engine::engine::{Span, SpanEvent};
+use weida_engine::{Envelope, MessageId, Outcome, Reason, Route};
 
 use self::record::{Ending, MessageSample};
 pub(crate) use self::record::{TapOutcome, TapRecord};

@@ -11,13 +11,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, GatewaySettings,
     GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
-use weida_bridge::{Adapter, ComponentContext};
-use weida_bridge::{
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::{Adapter, ComponentContext};
+use weida_engine::{
     ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
     SourceHandle, Topic, WEIDA,
 };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::store::{Batch, record};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{Batch, record};
+use weida_engine::{Store, StoreError};
 
 const KEY: Bytes = Bytes::from_static(b"Mbroker-addresses");
 const VERSION: u8 = 1;
@@ -62,7 +62,7 @@ async fn save(
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryStore;
+    use weida_engine::MemoryStore;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
-use weida_bridge::store::{Batch, ClockReading, StoreClock, record};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{Batch, ClockReading, StoreClock, record};
+use weida_engine::{Store, StoreError};
 
 const KEY: Bytes = Bytes::from_static(b"Mroute-clock");
 const VERSION: u8 = 1;
@@ -52,7 +52,7 @@ async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreErro
 #[cfg(test)]
 mod tests {
     use tokio::time::{Instant, timeout};
-    use weida_bridge::MemoryStore;
+    use weida_engine::MemoryStore;
 
     use super::*;
 

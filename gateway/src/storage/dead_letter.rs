@@ -9,17 +9,17 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::engine::{DeadLetter, StoreUnavailable};
-use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
-use weida_bridge::store::{Batch, StoreClock};
-use weida_bridge::{DropCause, StoreError};
+use weida_engine::engine::{DeadLetter, StoreUnavailable};
+use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
+use weida_engine::store::{Batch, StoreClock};
+use weida_engine::{DropCause, StoreError};
 use weida_expr::EvalError;
 
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
 use crate::config::DeadLetterBounds;
-use weida_bridge::adapter::DeadLetterOverflow;
+use weida_engine::adapter::DeadLetterOverflow;
 
 /// Maximum number of rows deleted in one batch.
 const DELETE_BATCH_ROWS: usize = 1024;
@@ -215,7 +215,7 @@ impl DeadLetterQueue {
         (index.rows.len(), index.bytes)
     }
 
-    /// See [`RouteStore::overflow_room`](weida_bridge::engine::RouteStore::overflow_room).
+    /// See [`RouteStore::overflow_room`](weida_engine::engine::RouteStore::overflow_room).
     pub(crate) fn overflow_room(&self, bounds: &DeadLetterBounds) -> Option<(usize, u64)> {
         let (count, bytes) = self.index.lock().size_of(true);
         let room = match count {

@@ -10,7 +10,7 @@
 //! `H(route)` is a 16-byte hash of the route's ID.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use weida_bridge::store::{KeyRange, key_hash};
+use weida_engine::store::{KeyRange, key_hash};
 
 /// The hash of a route's ID.
 pub(crate) type RouteHash = [u8; 16];

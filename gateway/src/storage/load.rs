@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::engine::SpoolContents;
-use weida_bridge::store::{Batch, KeyRange, StoreClock, Write};
-use weida_bridge::{RouteId, Store, StoreError};
+use weida_engine::engine::SpoolContents;
+use weida_engine::store::{Batch, KeyRange, StoreClock, Write};
+use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};

@@ -1,6 +1,6 @@
 //! The data that the gateway keeps on disk: the spools and dead letters of routes.
 //!
-//! They are rows of a [`Store`](weida_bridge::Store), which [`log`] implements with `weida-store`.
+//! They are rows of a [`Store`](weida_engine::Store), which [`log`] implements with `weida-store`.
 
 pub(crate) mod addresses;
 mod clock;

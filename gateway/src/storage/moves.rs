@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use weida_bridge::store::{Batch, record};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{Batch, record};
+use weida_engine::{Store, StoreError};
 
 /// The key of the row, whose value is [`Targets`].
 const KEY: Bytes = Bytes::from_static(b"!moves");

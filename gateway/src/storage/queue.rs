@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::adapter::{QueueStorage, RecordDecoder, SpooledMessage};
-use weida_bridge::engine::{RouteStore, SpoolContents};
-use weida_bridge::store::Batch;
-use weida_bridge::{BoxFuture, RouteId, StoreError};
+use weida_engine::adapter::{QueueStorage, RecordDecoder, SpooledMessage};
+use weida_engine::engine::{RouteStore, SpoolContents};
+use weida_engine::store::Batch;
+use weida_engine::{BoxFuture, RouteId, StoreError};
 
 use super::keys::Table;
 use super::load::Persistence;

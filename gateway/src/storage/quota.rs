@@ -4,8 +4,8 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_bridge::StoreError;
-use weida_bridge::store::Batch;
+use weida_engine::StoreError;
+use weida_engine::store::Batch;
 
 use super::dead_letter::DeadLetterQueue;
 use super::keys::RouteHash;

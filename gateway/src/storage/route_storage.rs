@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
-use weida_bridge::engine::{
+use weida_engine::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use weida_bridge::store::StoreClock;
-use weida_bridge::{DeadLetterInfo, Envelope, Outcome, StoreError};
+use weida_engine::store::StoreClock;
+use weida_engine::{DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::moves::PendingMoves;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_bridge::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
-use weida_bridge::{RouteId, Store, StoreError};
+use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
+use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
 use super::quota::TenantQuota;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weida_bridge::message::envelope::{SessionRow, Trace};
-use weida_bridge::store::{StoreClock, record};
-use weida_bridge::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
+use weida_engine::message::envelope::{SessionRow, Trace};
+use weida_engine::store::{StoreClock, record};
+use weida_engine::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
 
 use super::route_store::ScopedStore;
 
@@ -163,8 +163,8 @@ mod tests {
     use std::time::Duration;
 
     use tokio::time::Instant;
-    use weida_bridge::message::names::syntax::{STORED, STORED_ADAPTERS};
-    use weida_bridge::{HeaderType, Principal, SessionRef};
+    use weida_engine::message::names::syntax::{STORED, STORED_ADAPTERS};
+    use weida_engine::{HeaderType, Principal, SessionRef};
 
     use super::*;
 

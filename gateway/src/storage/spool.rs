@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
-use weida_bridge::engine::{Rows, SpoolContents, StoreUnavailable};
-use weida_bridge::store::Batch;
-use weida_bridge::{Envelope, StoreError};
+use weida_engine::engine::{Rows, SpoolContents, StoreUnavailable};
+use weida_engine::store::Batch;
+use weida_engine::{Envelope, StoreError};
 
 use super::keys::Table;
 use super::route_storage::RouteStorage;

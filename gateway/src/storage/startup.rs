@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{Store, StoreError};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{Store, StoreError};
 
 use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::storage::Persistence;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::engine::{RouteStore as _, SpoolContents};
-use weida_bridge::store::{
+use weida_engine::engine::{RouteStore as _, SpoolContents};
+use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
 };
-use weida_bridge::{BoxFuture, Envelope, Store, StoreError, Topic, WEIDA};
+use weida_engine::{BoxFuture, Envelope, Store, StoreError, Topic, WEIDA};
 
 use super::{DeadLetterQueue, Persistence, StoredDeadLetter};
 

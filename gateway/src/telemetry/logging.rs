@@ -16,7 +16,7 @@ use tracing_subscriber::filter::dynamic_filter_fn;
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
-use weida_bridge::adapter::AnyAdapter;
+use weida_engine::adapter::AnyAdapter;
 
 use crate::config::LogFormat;
 

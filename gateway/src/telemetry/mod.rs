@@ -1,6 +1,6 @@
 //! Logs, traces, the audit log and the standard process metrics.
 //!
-//! Components create their metrics through [`weida_bridge::metrics::MetricsScope`].
+//! Components create their metrics through [`weida_engine::metrics::MetricsScope`].
 
 pub mod audit;
 pub mod logging;

@@ -6,7 +6,7 @@ use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::counter::ConstCounter;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
-use weida_bridge::metrics::{Collector, DescriptorEncoder, Kind, Metric};
+use weida_engine::metrics::{Collector, DescriptorEncoder, Kind, Metric};
 
 /// The unit of CPU time in `/proc`, which is fixed for user space.
 const TICKS_PER_SECOND: u64 = 100;

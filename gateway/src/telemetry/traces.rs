@@ -26,10 +26,10 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use weida_bridge::engine::Span;
-use weida_bridge::{Envelope, Outcome, RouteId, Topic, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::FLAG_SAMPLED;
+use weida_engine::engine::Span;
+use weida_engine::{Envelope, Outcome, RouteId, Topic, Trace};
 
 use crate::config::{Otlp, RouteConfig};
 

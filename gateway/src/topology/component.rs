@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_bridge::TaskScope;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::adapter::{AnyComponent, AnySpec, ComponentError, Task};
-use weida_bridge::metrics::MetricsScope;
+use weida_engine::TaskScope;
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::adapter::{AnyComponent, AnySpec, ComponentError, Task};
+use weida_engine::metrics::MetricsScope;
 
 use crate::monitor::ComponentEntry;
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::TaskScope;
-use weida_bridge::adapter::{DrainPhases, RoleKind};
+use weida_engine::TaskScope;
+use weida_engine::adapter::{DrainPhases, RoleKind};
 
 use super::Topology;
 use crate::monitor::GatewayState;
@@ -180,7 +180,7 @@ impl Shutdown {
             // up the whole timeout.
             deadline.max(now + CLOSE_TIME / 2)
         });
-        let _: weida_bridge::ShutdownSummary = self
+        let _: weida_engine::ShutdownSummary = self
             .background
             .finish_by(deadline.max(now) + CLOSE_TIME)
             .await;
@@ -217,8 +217,8 @@ async fn wait_for_routes(routes: &[&Arc<RouteHandle>]) {
 mod tests {
     use std::future::pending;
 
-    use weida_bridge::metrics::MetricsScope;
     use weida_core::Fingerprint;
+    use weida_engine::metrics::MetricsScope;
 
     use super::*;
 

@@ -30,8 +30,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::TaskScope;
-use weida_bridge::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
+use weida_engine::TaskScope;
+use weida_engine::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
 use weida_login::Credentials;
 
 use self::component::{RunningComponent, TaskLifetime};

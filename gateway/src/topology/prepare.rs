@@ -9,13 +9,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use weida_bridge::RouteId;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::adapter::{
+use weida_engine::RouteId;
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::adapter::{
     AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
 };
-use weida_bridge::config::{Diagnostic, Diagnostics, Location};
-use weida_bridge::metrics::MetricsScope;
+use weida_engine::config::{Diagnostic, Diagnostics, Location};
+use weida_engine::metrics::MetricsScope;
 use weida_login::{Credentials, PreparedCredentials};
 
 use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};

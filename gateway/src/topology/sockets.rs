@@ -11,8 +11,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
-use weida_bridge::adapter::{AnySpec, ComponentError, InheritedSocket, SocketPool};
-use weida_bridge::config::Bind;
+use weida_engine::adapter::{AnySpec, ComponentError, InheritedSocket, SocketPool};
+use weida_engine::config::Bind;
 
 use crate::config::Config;
 

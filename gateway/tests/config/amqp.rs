@@ -5,8 +5,8 @@ use std::time::Duration;
 use weida_amqp::amqp10::Amqp10Broker;
 use weida_amqp::amqp10::Amqp10Listener;
 use weida_amqp::amqp091::{Amqp091Broker, QueueKind, QueueSource, Topology};
-use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
-use weida_bridge::{AckOn, Adapter, DeliveryClass};
+use weida_engine::adapter::{ComponentSpec, RouteEndSpec};
+use weida_engine::{AckOn, Adapter, DeliveryClass};
 use weida_gateway::config::Config;
 
 use super::{assert_valid, codes, diagnostics, load_with};

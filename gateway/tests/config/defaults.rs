@@ -1,8 +1,8 @@
 //! Tests of the defaults of a route that has only `from` and `to`.
 
-use weida_bridge::adapter::DeadLetterOverflow as OnFull;
-use weida_bridge::engine::{Overflow, Unroutable};
-use weida_bridge::{AckOn, DeliveryClass};
+use weida_engine::adapter::DeadLetterOverflow as OnFull;
+use weida_engine::engine::{Overflow, Unroutable};
+use weida_engine::{AckOn, DeliveryClass};
 use weida_gateway::config::{DeadLetterTo, RouteConfig};
 
 use super::pairs::ENDS;

@@ -1,8 +1,8 @@
 //! Tests of direct routes, where neither the source nor the destination is weida: which pairs are
 //! valid, and what they guarantee.
 
-use weida_bridge::engine::Overflow;
-use weida_bridge::{AckOn, DeliveryClass};
+use weida_engine::engine::Overflow;
+use weida_engine::{AckOn, DeliveryClass};
 
 use super::{codes, load_with};
 
@@ -100,7 +100,7 @@ fn route_between_duplex_sockets_gets_its_opposite_direction() {
         let forward = "from = { socket = 'router' }\nto = { socket = 'dealer' }";
         let text = config_with_route(&format!("{forward}\n{more}"));
         let (config, _) = load_with(&text, &[]).unwrap();
-        let describe = |route: &weida_bridge::Route| (route.id.to_string(), route.is_request);
+        let describe = |route: &weida_engine::Route| (route.id.to_string(), route.is_request);
         Vec::from_iter(config.routes.iter().map(|route| describe(&route.route)))
     };
     let other = |from: &str, to: &str| {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
+use weida_engine::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
 use weida_gateway::config::RouteConfig;
 use weida_gateway::route::rules::RouteRules;
 

@@ -1,6 +1,6 @@
 //! Tests of the configuration of ordering keys, tenants, topic mapping and memory limits.
 
-use weida_bridge::engine::Ordering;
+use weida_engine::engine::Ordering;
 
 use super::{codes, load_with};
 

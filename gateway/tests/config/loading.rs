@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use weida_bridge::engine::Overflow;
-use weida_bridge::{AckOn, DeliveryClass, Pattern};
+use weida_engine::engine::Overflow;
+use weida_engine::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::config::settings::{REDACTED, Settings};
 use weida_gateway::config::{
     Config, ConfigInput, check_series, defaults, load, load_text, needs_restart, summary,

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use weida_bridge::{AckOn, DeliveryClass};
+use weida_engine::{AckOn, DeliveryClass};
 use weida_gateway::config::load_text;
 use weida_nats::NatsAdapter;
 use weida_nats::config::{Provision, SourceConfig};

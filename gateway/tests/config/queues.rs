@@ -1,6 +1,6 @@
 //! The configuration of weida queues and durable subscriptions.
 
-use weida_bridge::DeliveryClass;
+use weida_engine::DeliveryClass;
 use weida_gateway::config::DeadLetterTo;
 
 use crate::{BASE, assert_valid, codes, load_with, repository_path};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use weida_bridge::config::schema;
+use weida_engine::config::schema;
 use weida_gateway::config::{KeyReference, TableReference, reference};
 use weida_gateway::registry::adapters;
 

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     DropCause, Envelope, GatewayId, Outcome, Refusal, ReservedNames, Route, Topic, Via,
 };
 use weida_gateway::route::rules::RouteRules;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use weida_bridge::AckOn;
+use weida_engine::AckOn;
 use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::registry;
 

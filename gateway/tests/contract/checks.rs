@@ -7,7 +7,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::task::JoinSet;
-use weida_bridge::metrics::RouteState;
+use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{TestCa, TestCert, free_address};
 

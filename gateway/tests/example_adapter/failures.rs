@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, EndContext, GatewaySettings, Instance, InstanceCaps,
     SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
-use weida_bridge::{Adapter, ComponentContext, WEIDA};
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::{Adapter, ComponentContext, WEIDA};
 use weida_gateway::config::{self, ConfigInput};
 use weida_gateway::process::ExitStatus;
 

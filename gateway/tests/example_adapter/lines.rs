@@ -8,12 +8,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::Instant;
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
     SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Empty, Time};
-use weida_bridge::{
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Time};
+use weida_engine::{
     AckAction, Adapter, ComponentContext, ConnectionState, DeliveryId, DropCause, Envelope,
     Outcome, ReservedNames, Route, SinkHandle, SourceHandle, Topic, TopicSyntax,
 };

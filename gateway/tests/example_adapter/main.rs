@@ -13,8 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::AnyAdapter;
-use weida_bridge::config::Diagnostics;
+use weida_engine::adapter::AnyAdapter;
+use weida_engine::config::Diagnostics;
 use weida_gateway::config::{self, Config, ConfigInput};
 use weida_gateway::process::ExitStatus;
 

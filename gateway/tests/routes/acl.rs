@@ -1,8 +1,8 @@
 //! Tests of ACL enforcement at the weida listener, over real connections.
 
 use weida::{REFUSED_LEVEL, TransferMeta, codes};
-use weida_bridge::Outcome;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_engine::Outcome;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 use crate::harness::{Peer, TestGateway, message, with_timeout};
 

@@ -53,8 +53,8 @@ async fn query_reports_whether_a_peer_may_subscribe() {
         assert_eq!(query(path).await, r#"{"granted":false}"#, "{path}");
     }
     // A query does not count as a rejected operation.
-    let counted = weida_bridge::metrics::RefusedOp::ALL.iter().map(|op| {
-        gateway.rejection_count(1, *op, weida_bridge::metrics::RefusedCause::NotAuthorized)
+    let counted = weida_engine::metrics::RefusedOp::ALL.iter().map(|op| {
+        gateway.rejection_count(1, *op, weida_engine::metrics::RefusedCause::NotAuthorized)
     });
     assert_eq!(counted.sum::<u64>(), 0);
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_bridge::{Envelope, Outcome, Refusal};
+use weida_engine::{Envelope, Outcome, Refusal};
 
 use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, with_timeout};
 

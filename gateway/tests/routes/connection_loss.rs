@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use crate::harness::{Peer, TestGateway, eventually, message, with_timeout};
 

@@ -2,9 +2,9 @@
 //! plays the adapters at both ends.
 
 use weida::TransferMeta;
-use weida_bridge::engine::End;
-use weida_bridge::metrics::RouteState;
-use weida_bridge::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
+use weida_engine::engine::End;
+use weida_engine::metrics::RouteState;
+use weida_engine::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
 
 use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
 

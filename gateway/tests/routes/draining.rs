@@ -2,8 +2,8 @@
 
 use tokio::task::JoinSet;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
-use weida_bridge::metrics::RetryCause;
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::metrics::RetryCause;
+use weida_engine::{DropCause, Outcome, Refusal};
 use weida_testkit::UdpRelay;
 
 use crate::harness::{Peer, TIMEOUT, TestGateway, eventually, message, with_timeout};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, ExtensionValue, TransferMeta};
-use weida_bridge::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
+use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
 
 use crate::chain::{assert_received_in_order, hub_route, numbered, site_route};
 use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};

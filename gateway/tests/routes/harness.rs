@@ -16,20 +16,20 @@ use weida::{
     Binding, ClientTls, ClientTrust, Identity, Limits, Listener, ReconnectPolicy, Runtime,
     RuntimeConfig, ServerTls, Trust,
 };
-use weida_adapter::Inspector;
-use weida_bridge::adapter::Process;
-use weida_bridge::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
-use weida_bridge::{
+use weida_core::Fingerprint;
+use weida_engine::adapter::Process;
+use weida_engine::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
+use weida_engine::{
     Completer, ConnectionState, Counters, DeliveryId, Envelope, GatewayId, Outcome, SessionRef,
     SinkHandle, Topic,
 };
-use weida_core::Fingerprint;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::monitor::GatewayState;
 use weida_gateway::process::identity;
 use weida_gateway::route::RouteHandle;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
 use weida_mqtt::MQTT;
+use weida_native::Inspector;
 use weida_testkit::free_port;
 
 /// The time limit for any step on a busy machine.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida::{ExtensionItem, ExtensionValue, TransferMeta};
-use weida_bridge::{DropCause, Level, Outcome, Reply};
+use weida_engine::{DropCause, Level, Outcome, Reply};
 
 use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, eventually, with_timeout};
 
@@ -167,7 +167,7 @@ publish = ["*"]
     // The message is so short that the send may finish before the rejection arrives.
     let _result: Result<(), weida::Error> = push(1025).await;
     eventually("the rejection", || {
-        use weida_bridge::metrics::{RefusedCause, RefusedOp};
+        use weida_engine::metrics::{RefusedCause, RefusedOp};
         gateway.rejection_count(1, RefusedOp::Publish, RefusedCause::TooLarge) == 1
     })
     .await;
@@ -379,7 +379,7 @@ async fn failed_requests_end_with_an_error() {
             .await
             .settle(Outcome::Dropped(DropCause::NoSubscriber));
         let refused = sink.next().await;
-        refused.settle(Outcome::Refused(weida_bridge::Refusal::Rejected));
+        refused.settle(Outcome::Refused(weida_engine::Refusal::Rejected));
         // The third request is never completed.
         sink.next().await
     };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
-use weida_bridge::{Level, Outcome, Refusal, Trace};
+use weida_engine::{Level, Outcome, Refusal, Trace};
 
 use crate::chain::AMQP_LISTENER;
 use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
@@ -115,7 +115,7 @@ async fn client_id_never_becomes_the_peer_identity() {
     eventually("the subscription", || route.has_subscribers()).await;
     let mut forged = message("plant.1", "x");
     // A client ID that looks like another peer's fingerprint.
-    let session = weida_bridge::SessionRef {
+    let session = weida_engine::SessionRef {
         client_id: peer.key().to_string().into(),
         ..(**forged.session.as_ref().unwrap()).clone()
     };

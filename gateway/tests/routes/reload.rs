@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 
 use weida::{Subscriber, TransferMeta};
-use weida_bridge::Outcome;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_engine::Outcome;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, CursorLevel, Cursors, IncomingTransfer, Pusher, TransferMeta};
-use weida_bridge::metrics::{RefusedCause, RefusedOp, RouteState};
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::metrics::{RefusedCause, RefusedOp, RouteState};
+use weida_engine::{DropCause, Outcome, Refusal};
 
 use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, eventually, message, with_timeout};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use weida::{Admission, Limits, Runtime, RuntimeConfig};
-use weida_bridge::metrics::RouteState;
-use weida_bridge::{DropCause, Outcome};
+use weida_engine::metrics::RouteState;
+use weida_engine::{DropCause, Outcome};
 use weida_gateway::config::load;
 
 use crate::harness::{Peer, TestGateway, eventually, fast_reconnect_config, input, with_timeout};

@@ -6,17 +6,17 @@ mod probe;
 use std::sync::Arc;
 
 use tracing::error;
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::source_state::default_name;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::source_state::default_name;
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Task,
 };
-use weida_bridge::config::{
+use weida_engine::config::{
     BrokerConfig, Count, Diagnostics, MIB, OneOrMany, SECOND, Time, format_size,
 };
-use weida_bridge::engine::Unroutable;
-use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
+use weida_engine::engine::Unroutable;
+use weida_engine::{Adapter, ComponentContext, LossDescription, report};
 
 use super::config::endpoints::{ExchangeSink, QueueSource};
 use super::config::{

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, HOUR, KIB, MIB, OneOrMany, SECOND, Size, Time};
+use weida_engine::config::{Count, HOUR, KIB, MIB, OneOrMany, SECOND, Size, Time};
 
 use crate::Durability;
 use crate::arguments::{Argument, StreamOffset};

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use weida_bridge::access::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
-use weida_bridge::access::auth::Identity;
-use weida_bridge::{Envelope, Route};
+use weida_engine::access::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
+use weida_engine::access::auth::Identity;
+use weida_engine::{Envelope, Route};
 
 use super::codec::Role;
 use super::config::listener::strip_slash;
@@ -178,7 +178,7 @@ impl Permissions {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::config::{Diagnostics, testing};
+    use weida_engine::config::{Diagnostics, testing};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! An authenticated client and its permissions.
 
-use weida_bridge::Principal;
-use weida_bridge::access::auth::Identity;
+use weida_engine::Principal;
+use weida_engine::access::auth::Identity;
 
 use super::Permissions;
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use weida_bridge::metrics::{
+use weida_engine::metrics::{
     self as general, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp,
 };
 

@@ -1,6 +1,6 @@
 //! Converts the URIs of one end of a shovel to a `[[broker]]` table.
 
-use weida_bridge::adapter::import::Table;
+use weida_engine::adapter::import::Table;
 use weida_net::BrokerUrl;
 
 use super::{Protocol, ShovelError, starting_with};

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::warn;
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder, row_key};
-use weida_bridge::store::{Batch, MemoryStore, record};
-use weida_bridge::{ComponentContext, Route, RouteId, Store, StoreError};
+use weida_engine::adapter::source_state::{SourceState, StateRecorder, row_key};
+use weida_engine::store::{Batch, MemoryStore, record};
+use weida_engine::{ComponentContext, Route, RouteId, Store, StoreError};
 
 use super::{Position, StreamPosition};
 use crate::arguments::StreamOffset;

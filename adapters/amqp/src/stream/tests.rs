@@ -1,5 +1,5 @@
-use weida_bridge::message::names::WEIDA;
-use weida_bridge::{ComponentContext, MemoryRouteTable, Route, Template};
+use weida_engine::message::names::WEIDA;
+use weida_engine::{ComponentContext, MemoryRouteTable, Route, Template};
 
 use super::*;
 use crate::{Broker, URLS};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
 use weida_amqp::amqp10::config::listener::Config;
-use weida_bridge::config::{AuthMethod, Count};
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::config::{AuthMethod, Count};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::client::Client;

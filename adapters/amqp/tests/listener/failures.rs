@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Condition, Performative};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern};
+use weida_engine::{MemoryRouteTable, MemoryStore, Outcome, Pattern};
 
 use crate::client::{Client, payload};
 use crate::harness::{Harness, TIMEOUT, config, time};

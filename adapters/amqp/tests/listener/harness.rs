@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::config::listener::{Config, EgressRoute, IngressRoute, ListenerSettings};
 use weida_amqp::amqp10::{AccessHandle, ListenerMetrics, Server};
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::access::auth::Security;
-use weida_bridge::access::auth::testing::Users;
-use weida_bridge::config::testing::section;
-use weida_bridge::config::{AuthMethod, Diagnostics, Time};
-use weida_bridge::{
+use weida_engine::access::acl::AclRule;
+use weida_engine::access::auth::Security;
+use weida_engine::access::auth::testing::Users;
+use weida_engine::config::testing::section;
+use weida_engine::config::{AuthMethod, Diagnostics, Time};
+use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, MemoryRouteTable, Pattern, Route, RouteId, Template,
 };
 

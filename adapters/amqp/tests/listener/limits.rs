@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::Performative;
-use weida_bridge::config::Count;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::config::Count;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually_some;
 
 use crate::access::password_config;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::DeliveryState;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 
 use crate::client::{Client, message};
 use crate::harness::{Harness, TIMEOUT, config};

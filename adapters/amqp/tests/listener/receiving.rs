@@ -9,8 +9,8 @@ use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{
     Attach, DeliveryState, ExpiryPolicy, ReceiverSettleMode, Role, Source, Target, Value,
 };
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckAction, ConnectionState, Envelope, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable,
     SourceHandle, Topic, WEIDA,
 };

@@ -2,7 +2,7 @@
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Attach, Condition, DeliveryState, Role, Source, Target, Value};
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, Reply};
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, Reply};
 
 use crate::client::{Client, message, payload};
 use crate::harness::{Harness, TIMEOUT, config};

@@ -11,8 +11,8 @@ use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, ExpiryPolicy, Performative, Role, Source, Target, Value,
 };
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::adapter::memory::EgressProbe;
-use weida_bridge::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
+use weida_engine::adapter::memory::EgressProbe;
+use weida_engine::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
 
 use crate::client::{Client, payload};

@@ -1,8 +1,8 @@
 //! Tests that access follows the current credentials and ACL rules.
 
 use weida_amqp::amqp10::codec::{DeliveryState, Performative, SaslCode};
-use weida_bridge::config::{AuthMethod, Count, Limits};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::config::{AuthMethod, Count, Limits};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 
 use crate::access::password_config;
 use crate::client::{Client, message};

@@ -3,7 +3,7 @@
 use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Attach, DeliveryState, ExpiryPolicy, Role, Source, Target, Value};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
-use weida_bridge::Pattern;
+use weida_engine::Pattern;
 
 use crate::client::{Client, message};
 use crate::harness::{Harness, config};

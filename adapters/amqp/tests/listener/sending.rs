@@ -7,8 +7,8 @@ use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, Performative, Role, SenderSettleMode, Source, Target, Value,
 };
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable};
 use weida_testkit::eventually;
 
 use crate::client::{Client, message};

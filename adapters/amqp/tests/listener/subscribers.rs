@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{DeliveryState, Source};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 
 use crate::client::{Client, payload};
 use crate::harness::{Harness, TIMEOUT, config};

@@ -2,8 +2,8 @@
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState};
-use weida_bridge::message::names::syntax::AMQP;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Template, Topic, WEIDA};
+use weida_engine::message::names::syntax::AMQP;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern, Template, Topic, WEIDA};
 
 use crate::client::{Client, message, payload};
 use crate::harness::{Harness, TIMEOUT, config, rule};

@@ -6,8 +6,8 @@ use bytes::BytesMut;
 use weida_amqp::amqp10::codec::{Attach, ErrorBody, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::LinkId;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::broker::{Broker, Peer, message};

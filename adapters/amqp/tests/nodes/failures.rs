@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody};
-use weida_bridge::config::Time;
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, Pattern};
+use weida_engine::config::Time;
+use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::broker::{Broker, message};

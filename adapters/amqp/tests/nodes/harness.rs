@@ -12,8 +12,8 @@ use weida_amqp::amqp10::config::broker::{Broker, NodeSink, NodeSource};
 use weida_amqp::amqp10::state::LinkId;
 use weida_amqp::amqp10::{Connector, ConnectorConfig};
 use weida_amqp::metrics::BrokerMetrics;
-use weida_bridge::config::Time;
-use weida_bridge::{
+use weida_engine::config::Time;
+use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };

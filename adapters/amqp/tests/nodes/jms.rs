@@ -7,7 +7,7 @@ use weida_amqp::amqp10::codec::{DeliveryState, ExpiryPolicy, Source, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
 use weida_amqp::amqp091::{Broker as Broker091, ConnectorConfig};
-use weida_bridge::{ConnectionState, DeliveryClass, MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{ConnectionState, DeliveryClass, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::broker::{Broker, Peer, message};

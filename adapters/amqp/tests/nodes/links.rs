@@ -6,8 +6,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode, Target};
 use weida_amqp::amqp10::state::Event;
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
 
 use crate::broker::Broker;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
 use weida_amqp::amqp10::state::{Event, LinkId};
-use weida_bridge::config::Count;
-use weida_bridge::{DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Reply};
+use weida_engine::config::Count;
+use weida_engine::{DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Reply};
 
 use crate::broker::{Broker, Peer, message, payload};
 use crate::harness::{Harness, TIMEOUT, envelope, sink, source};

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{DeliveryState, Message, Value};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 
 use crate::broker::message;
 use crate::harness::{Harness, source};

@@ -6,8 +6,8 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value};
 use weida_amqp::amqp10::config::broker::NodeSink;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckAction, ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable,
     SourceHandle,
 };

@@ -7,9 +7,9 @@ use tokio::time::{Instant, sleep, timeout};
 use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
-use weida_bridge::config::Count;
-use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::{
+use weida_engine::config::Count;
+use weida_engine::engine::DeadLetterTarget;
+use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
 };
 use weida_testkit::eventually;

@@ -1,7 +1,7 @@
 //! Tests with malformed input from publishers and brokers.
 
 use tokio::time::timeout;
-use weida_bridge::DropCause;
+use weida_engine::DropCause;
 
 use crate::broker::{BODY, CHANNEL_CLOSE, CONSUME, Settlement, long_string};
 use crate::harness::{Harness, TIMEOUT};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::Broker;
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::Time;
-use weida_bridge::{DropCause, Envelope, Outcome, Refusal};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::Time;
+use weida_engine::{DropCause, Envelope, Outcome, Refusal};
 use weida_testkit::eventually;
 
 use crate::broker::{

@@ -14,9 +14,9 @@ use weida_amqp::amqp091::{
 };
 use weida_amqp::metrics::BrokerMetrics;
 use weida_amqp::{AMQP, URLS};
-use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
-use weida_bridge::engine::{DeadLetterTarget, RouteSettings};
-use weida_bridge::{
+use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::engine::{DeadLetterTarget, RouteSettings};
+use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Route, RouteId,
     RouteTable, SinkHandle, SourceHandle, Template, Topic,
 };

@@ -6,9 +6,9 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::{Size, Time};
-use weida_bridge::{AckAction, DropCause, Envelope, MemoryRouteTable, SourceHandle};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::{Size, Time};
+use weida_engine::{AckAction, DropCause, Envelope, MemoryRouteTable, SourceHandle};
 use weida_testkit::eventually;
 
 use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};

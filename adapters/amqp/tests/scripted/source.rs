@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::{Declarations, Queue, Topology};
-use weida_bridge::{
+use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DropCause, Envelope, Outcome, SinkHandle,
 };
 use weida_testkit::eventually;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use weida_bridge::engine::{RouteEnds, RouteSettings};
-use weida_bridge::{
+use weida_engine::engine::{RouteEnds, RouteSettings};
+use weida_engine::{
     ComponentContext, MemoryRouteTable, RouteId, RouteTable, RouteTableError, SinkHandle,
     SourceHandle,
 };

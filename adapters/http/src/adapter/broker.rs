@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tracing::{Instrument, error_span, field};
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::status::NOT_CONNECTED;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::status::NOT_CONNECTED;
+use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
-use weida_bridge::{Level, TaskScope, report};
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 
 use crate::client::connection::{Client, ClientMetrics};

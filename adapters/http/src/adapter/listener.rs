@@ -3,15 +3,15 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use weida_bridge::access::acl::{AclPattern, Pattern as _, StoredPublish};
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{
+use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
     SourceCaps, Task,
 };
-use weida_bridge::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
-use weida_bridge::report;
+use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
+use weida_engine::report;
 
 use crate::config::listener::SourceConfig;
 use crate::listener::server::{self, DEFAULT_MAX_SESSIONS, ListenerState, Settings};

@@ -9,7 +9,7 @@ use http::response::Parts;
 use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::timeout;
-use weida_bridge::metrics::{Counter, MetricsScope};
+use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, full_body, read_body,
 };

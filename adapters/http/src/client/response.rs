@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use http::header::{DATE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, StatusCode, Uri};
-use weida_bridge::{DropCause, Outcome, Refusal, Untrusted};
+use weida_engine::{DropCause, Outcome, Refusal, Untrusted};
 use weida_net::BrokerUrl;
 use weida_net::http::URLS;
 

@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64;
 use http::HeaderMap;
-use weida_bridge::config::{Secret, redact};
+use weida_engine::config::{Secret, redact};
 
 use crate::codec::percent;
 

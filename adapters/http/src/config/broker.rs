@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{
     BrokerConfig, ClientTlsConfig, Count, Diagnostics, HOUR, KIB, MIB, MINUTE, SECOND, Secret,
     Section, Size, Time, is_secret,
 };
-use weida_bridge::report;
+use weida_engine::report;
 use weida_net::http::{HttpProxy, URLS};
 use weida_net::oauth::{OAuthConfig, TokenSource};
 use weida_net::{BrokerUrl, check};

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::{OneOrMany, Secret};
+use weida_engine::config::{OneOrMany, Secret};
 
 /// `route.from` at an HTTP listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]

@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::access::auth::Permit;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_engine::access::auth::Permit;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::TlsClient;
 
 use super::handler;

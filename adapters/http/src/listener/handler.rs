@@ -13,11 +13,11 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
-use weida_bridge::access::acl::Pattern;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::access::acl::Pattern;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
 use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};

@@ -11,14 +11,14 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::access::acl::{AclClient, Permissions};
-use weida_bridge::access::auth::{
+use weida_engine::access::acl::{AclClient, Permissions};
+use weida_engine::access::auth::{
     ClientInfo, Identity, Login, LoginError, Registration, Revocation,
 };
-use weida_bridge::adapter::clients::{Activity, Client, ClientLoad, ClientRegistration};
-use weida_bridge::config::AuthMethod;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Principal, Rejection, SessionRef};
+use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistration};
+use weida_engine::config::AuthMethod;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Principal, Rejection, SessionRef};
 
 use super::connection::Connection;
 use super::server::{SessionSlot, Settings};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::Principal;
-use weida_bridge::access::auth::address_group;
+use weida_engine::Principal;
+use weida_engine::access::auth::address_group;
 
 /// The time without a byte after which an upload gives way to any other.
 const STALL: Duration = Duration::from_secs(2);

@@ -9,12 +9,12 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::access::acl::ParsedAclRule;
-use weida_bridge::access::auth::Admission;
-use weida_bridge::adapter::{Adapter, ComponentError, ComponentSpec, Process};
-use weida_bridge::config::{Count, Limits, ListenerConfig, Size, Time};
-use weida_bridge::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp};
-use weida_bridge::{ComponentContext, Principal, Rejection, RouteTable, TaskScope};
+use weida_engine::access::acl::ParsedAclRule;
+use weida_engine::access::auth::Admission;
+use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
+use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
+use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp};
+use weida_engine::{ComponentContext, Principal, Rejection, RouteTable, TaskScope};
 use weida_net::ServerTls;
 
 use super::connection;

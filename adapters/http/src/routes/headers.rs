@@ -2,9 +2,9 @@
 
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{Headers, HeadersError};
+use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{Headers, HeadersError};
 
 use crate::codec::{is_framing, percent};
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
-use weida_bridge::engine::Ordering;
-use weida_bridge::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
+use weida_engine::engine::Ordering;
+use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool,
 };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weida_bridge::{Ack, Envelope, HeaderNames, Outcome, Route, SourceHandle};
+use weida_engine::{Ack, Envelope, HeaderNames, Outcome, Route, SourceHandle};
 
 use self::response::Response;
 use self::signature::SignatureVerifier;

@@ -2,13 +2,13 @@
 
 use std::str::FromStr;
 
-use weida_bridge::TopicSyntax;
-use weida_bridge::access::acl::{Coverage, Pattern, UNKNOWN};
+use weida_engine::TopicSyntax;
+use weida_engine::access::acl::{Coverage, Pattern, UNKNOWN};
 
 use crate::codec::percent;
 
 /// The syntax of the topics of an HTTP listener, which is that of MQTT.
-pub(crate) const TOPICS: TopicSyntax = weida_bridge::message::names::syntax::MQTT;
+pub(crate) const TOPICS: TopicSyntax = weida_engine::message::names::syntax::MQTT;
 
 /// The reason why a path is not a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

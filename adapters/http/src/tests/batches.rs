@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use weida_bridge::DropCause;
+use weida_engine::DropCause;
 use weida_testkit::eventually;
 
 use super::server::{Webhook, message};

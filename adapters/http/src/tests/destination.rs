@@ -1,7 +1,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use http::{HeaderMap, StatusCode};
-use weida_bridge::{Adapter, DropCause, Outcome, RequestFailure};
+use weida_engine::{Adapter, DropCause, Outcome, RequestFailure};
 use weida_testkit::{eventually, free_address};
 
 use super::server::{Webhook, message};

@@ -9,10 +9,10 @@ use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_bridge::access::auth::testing::Users;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
-use weida_bridge::{
+use weida_engine::access::auth::testing::Users;
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
+use weida_engine::{
     Component, DropCause, Headers, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure,
 };
 use weida_testkit::eventually;

@@ -10,8 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use weida_bridge::engine::{DeadLetterTarget, RequestSettings, RouteSettings};
-use weida_bridge::{
+use weida_engine::engine::{DeadLetterTarget, RequestSettings, RouteSettings};
+use weida_engine::{
     DropCause, Envelope, MemoryRouteTable, Outcome, ResponseEvaluator, ResponseStatus,
     SourceHandle, Topic,
 };

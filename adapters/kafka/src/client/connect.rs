@@ -8,8 +8,8 @@ use krafka::__private::kafka_metadata;
 use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
 use krafka::{Kafka, KrafkaError, MetadataRecoveryStrategy};
 use parking_lot::Mutex;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{Alpn, BrokerConfig, Secret, Time};
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
 use weida_net::oauth::{Token, TokenSource};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, with_timeout};
 

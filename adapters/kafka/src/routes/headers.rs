@@ -6,12 +6,12 @@ use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use krafka::{ConsumerRecord, Record};
 use tokio::time::Instant;
-use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
-use weida_bridge::message::names::syntax::STORED;
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{Envelope, HeaderType, HeadersError, Topic, Trace, Via, WEIDA};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_engine::message::names::syntax::STORED;
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{Envelope, HeaderType, HeadersError, Topic, Trace, Via, WEIDA};
 
 use crate::topic::KAFKA;
 
@@ -232,7 +232,7 @@ fn topic_header(topic: &Topic) -> Option<(String, Option<Bytes>)> {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::message::names::syntax::MQTT;
+    use weida_engine::message::names::syntax::MQTT;
 
     use super::*;
 

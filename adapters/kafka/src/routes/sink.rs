@@ -17,10 +17,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use krafka::CloseOptions;
 use krafka::producer::Producer;
 use tokio::time::{Instant, sleep_until};
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
-use weida_bridge::engine::Ordering;
-use weida_bridge::{Delivery, DropCause, Outcome, Route, SinkHandle};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
+use weida_engine::engine::Ordering;
+use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
 use weida_net::{Disconnect, OpenConnection};
 
 use self::inspect::{Inspection, inspect};

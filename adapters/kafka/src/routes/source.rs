@@ -25,10 +25,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::SourceHandle;
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder, default_name};
-use weida_bridge::adapter::{ComponentContext, ComponentError, RouteEndSpec};
-use weida_bridge::metrics::{Counter, MetricsScope};
+use weida_engine::SourceHandle;
+use weida_engine::adapter::source_state::{SourceState, StateRecorder, default_name};
+use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
+use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;

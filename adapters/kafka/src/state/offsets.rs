@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slab::Slab;
-use weida_bridge::AckTag;
+use weida_engine::AckTag;
 
 /// Where a partition is read next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use tracing::error;
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
     GraphNode, Incident, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan,
     RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::engine::Overflow;
-use weida_bridge::{Adapter, Component, ComponentContext, DeliveryClass, Route, RouteId, report};
+use weida_engine::config::{BrokerConfig, Diagnostics, Section};
+use weida_engine::engine::Overflow;
+use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, Route, RouteId, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};

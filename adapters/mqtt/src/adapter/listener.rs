@@ -3,15 +3,15 @@
 use std::cmp::Reverse;
 
 use tracing::{error, warn};
-use weida_bridge::access::acl::StoredPublish;
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{
+use weida_engine::access::acl::StoredPublish;
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
     Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
     Task, WatchedCounter,
 };
-use weida_bridge::config::{Diagnostics, KIB, ListenerConfig};
-use weida_bridge::{Adapter, BoxFuture, Component, ComponentContext, Level};
+use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
+use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
 use super::validate;
 use crate::config::{

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance};
-use weida_bridge::config::{Diagnostics, Section, format_size};
-use weida_bridge::report;
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance};
+use weida_engine::config::{Diagnostics, Section, format_size};
+use weida_engine::report;
 
 use super::MqttListener;
 use crate::config::{

@@ -5,15 +5,15 @@
 mod response_topics;
 
 pub(crate) use response_topics::ResponseTopics;
-pub(crate) use weida_bridge::access::acl::AccessDenied;
+pub(crate) use weida_engine::access::acl::AccessDenied;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use weida_bridge::access::acl::{self, AclClient, Coverage, Pattern, PublishRate};
-use weida_bridge::access::auth::Identity;
-use weida_bridge::{Envelope, Route};
+use weida_engine::access::acl::{self, AclClient, Coverage, Pattern, PublishRate};
+use weida_engine::access::auth::Identity;
+use weida_engine::{Envelope, Route};
 
 use crate::codec::{TopicFilter, TopicName};
 use crate::config::ParsedAclRule;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use weida_bridge::GatewayId;
+use weida_engine::GatewayId;
 
 use crate::broker::io::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode, TopicName};

@@ -28,7 +28,7 @@ use std::sync::{Arc, Weak};
 use futures_util::task::AtomicWaker;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
-use weida_bridge::SessionKey;
+use weida_engine::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{

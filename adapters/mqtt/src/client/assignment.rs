@@ -18,8 +18,8 @@
 //! starts to read what a sink publishes: it moves to a configured session, where echoes are
 //! recognized.
 
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::{GatewayId, RouteId};
+use weida_engine::adapter::ComponentError;
+use weida_engine::{GatewayId, RouteId};
 
 use crate::broker::store::StoredSession;
 use crate::codec::{ClientId, TopicFilter};

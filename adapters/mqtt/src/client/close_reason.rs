@@ -1,7 +1,7 @@
 //! Reasons for which a broker connection ends or a connection attempt fails.
 
 use tracing::warn;
-use weida_bridge::config::Secret;
+use weida_engine::config::Secret;
 use weida_net::DisconnectKind;
 
 use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};

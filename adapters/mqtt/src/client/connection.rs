@@ -36,8 +36,8 @@ use crate::config::QosCap;
 use crate::config::client::Broker;
 use crate::routes::client::{PublishDefect, SubscriptionStatus};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
-use weida_bridge::BoxFuture;
-use weida_bridge::adapter::status::ConnectionStatus;
+use weida_engine::BoxFuture;
+use weida_engine::adapter::status::ConnectionStatus;
 use weida_net::{DisconnectKind, OpenConnection};
 
 /// Maximum number of bytes to encode before writing to the socket.

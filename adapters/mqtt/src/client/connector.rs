@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::{ComponentContext, TaskScope};
+use weida_engine::adapter::ComponentError;
+use weida_engine::{ComponentContext, TaskScope};
 
 use super::assignment::{MAX_ADDED_SESSIONS, SessionAssignment};
 use super::dial::{Dial, Tcp};

@@ -13,7 +13,7 @@ use std::hash::BuildHasher;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::Via;
+use weida_engine::Via;
 
 use crate::codec::Publish;
 

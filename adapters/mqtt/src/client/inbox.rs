@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
-use weida_bridge::AckTag;
+use weida_engine::AckTag;
 
 use crate::broker::session::{InboundQos2, JournalToken, Persister, Qos2State};
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};

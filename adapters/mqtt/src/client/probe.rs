@@ -1,6 +1,6 @@
 //! Tests the connection to a broker, for `check --connect` and `init`.
 
-use weida_bridge::adapter::ComponentError;
+use weida_engine::adapter::ComponentError;
 use weida_net::{BrokerUrl, DisconnectKind};
 
 use super::close_reason::CloseReason;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, Retry, ServerPool, keep_connected,
 };

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::adapter::source_state::{SourceState, SourceStates, StateRecorder};
-use weida_bridge::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
+use weida_engine::adapter::ComponentError;
+use weida_engine::adapter::source_state::{SourceState, SourceStates, StateRecorder};
+use weida_engine::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
 use super::connector::{ClientSessions, MqttClient};

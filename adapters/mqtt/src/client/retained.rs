@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::Via;
+use weida_engine::Via;
 
 use crate::codec::{Publish, SubscriptionId, TopicName};
 use crate::routes::client::Novelty;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::{MessageId, Outcome, Reason, RouteId, Via};
+use weida_engine::{MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;

@@ -29,12 +29,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::Process;
-use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
-use weida_bridge::adapter::status::BrokerState;
-use weida_bridge::config::{Count, Time};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::adapter::Process;
+use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::{Count, Time};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     MemoryStore, Outcome, RetainPolicy, Route, RouteTable, SourceHandle, Store, Template, Topic,
     WEIDA,

@@ -1,12 +1,12 @@
 //! Topic filters as the patterns of ACL rules.
 
-pub use weida_bridge::access::acl::ClientIdGlob;
-use weida_bridge::access::acl::{AclPattern, Coverage, Pattern, UNKNOWN};
+pub use weida_engine::access::acl::ClientIdGlob;
+use weida_engine::access::acl::{AclPattern, Coverage, Pattern, UNKNOWN};
 
 use crate::codec::{FilterError, TopicFilter, TopicName};
 
 /// An ACL rule with its patterns parsed as topic filters.
-pub type ParsedAclRule = weida_bridge::access::acl::ParsedAclRule<TopicFilter>;
+pub type ParsedAclRule = weida_engine::access::acl::ParsedAclRule<TopicFilter>;
 
 /// A topic filter of an ACL rule, which may contain variables.
 pub type AclFilter = AclPattern<TopicFilter>;

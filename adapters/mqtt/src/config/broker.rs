@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time, YEAR};
+use weida_engine::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time, YEAR};
 
 use super::listener::choice;
 

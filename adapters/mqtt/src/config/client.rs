@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::config::BrokerConfig;
-use weida_bridge::{Reconnect, Route};
+use weida_engine::config::BrokerConfig;
+use weida_engine::{Reconnect, Route};
 use weida_net::{BrokerUrl, UrlSyntax, WebSocketSyntax};
 
 use crate::codec::TopicFilter;

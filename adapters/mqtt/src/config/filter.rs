@@ -1,7 +1,7 @@
 //! Validates the topic filters in a configuration.
 
-use weida_bridge::config::{Diagnostics, Location, Section, list_help};
-use weida_bridge::report;
+use weida_engine::config::{Diagnostics, Location, Section, list_help};
+use weida_engine::report;
 
 use super::TopicFilter;
 

@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::access::auth::PrincipalPattern;
-use weida_bridge::config::{Count, GIB, HOUR, KIB, MIB, Parsed, SECOND, Size, Time, YEAR};
+use weida_engine::access::auth::PrincipalPattern;
+use weida_engine::config::{Count, GIB, HOUR, KIB, MIB, Parsed, SECOND, Size, Time, YEAR};
 
 use super::{ProxyProtocol, SessionExpiry};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::Route;
-use weida_bridge::config::{Count, OneOrMany};
+use weida_engine::Route;
+use weida_engine::config::{Count, OneOrMany};
 
 use super::TopicFilter;
 use super::listener::choice;

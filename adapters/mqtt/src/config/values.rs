@@ -8,7 +8,7 @@ use std::time::Duration;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{self, IntoDeserializer as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use weida_bridge::config::{Time, YEAR, invalid};
+use weida_engine::config::{Time, YEAR, invalid};
 
 /// How long a session lasts after its client has disconnected: a duration or `"never"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

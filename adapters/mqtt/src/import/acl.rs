@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use weida_bridge::access::acl::fill_variables;
-use weida_bridge::adapter::import::{ImportError, Note, Origin, Table, read_text};
+use weida_engine::access::acl::fill_variables;
+use weida_engine::adapter::import::{ImportError, Note, Origin, Table, read_text};
 
 use super::routes::intersection;
 use crate::codec::TopicFilter;

@@ -1,7 +1,7 @@
 //! Converts each `connection` to a `[[broker]]`, and reads its `topic` lines.
 
-use weida_bridge::adapter::import::{Conversion, ImportError, Note, Origin, Table};
-use weida_bridge::config::{KIB, MIB, format_size};
+use weida_engine::adapter::import::{Conversion, ImportError, Note, Origin, Table};
+use weida_engine::config::{KIB, MIB, format_size};
 
 use super::conf::{MosquittoConf, Scope, Setting};
 use crate::client::URLS;

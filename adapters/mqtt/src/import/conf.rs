@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use weida_bridge::adapter::import::{ImportError, Note, Origin, read_text};
+use weida_engine::adapter::import::{ImportError, Note, Origin, read_text};
 
 /// The keys that belong to the listener before them.
 const LISTENER_KEYS: &str = "bind_interface cafile capath certfile ciphers ciphers_tls1.3 crlfile \

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use weida_bridge::adapter::import::{Conversion, ImportError, Note, Table};
-use weida_bridge::adapter::setup::toml_string;
-use weida_bridge::config::{GIB, KIB, format_size};
+use weida_engine::adapter::import::{Conversion, ImportError, Note, Table};
+use weida_engine::adapter::setup::toml_string;
+use weida_engine::config::{GIB, KIB, format_size};
 
 use self::access::{ListenerAccess, RuleSource};
 use super::MAX_MESSAGE_BYTES;

@@ -3,7 +3,7 @@
 //! Mosquitto forwards a message from one bridge to another. In the gateway, a message that a route
 //! delivers to a listener enters no further route, so every pair of ends gets routes of its own.
 
-use weida_bridge::adapter::import::{Conversion, Table};
+use weida_engine::adapter::import::{Conversion, Table};
 
 use super::bridges::{Bridge, BridgeTopic};
 use super::listeners::Group;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_bridge::ComponentContext;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::metrics::{MetricsScope, label};
+use weida_engine::ComponentContext;
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::metrics::{MetricsScope, label};
 
 use crate::codec::ReasonCode;
 use crate::metrics::{self, Counter, Traffic};

@@ -1,7 +1,7 @@
 //! Counter and gauge handles for the MQTT metrics. They skip updates by zero, which are common on
 //! the per-message paths and would still contend for the cache line.
 
-use weida_bridge::metrics::{self, Metric, MetricsScope};
+use weida_engine::metrics::{self, Metric, MetricsScope};
 
 type Labels<'a> = &'a [(&'static str, &'a str)];
 

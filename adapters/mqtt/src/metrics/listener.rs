@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_bridge::metrics::{self as general, Histogram, MetricsScope};
+use weida_engine::metrics::{self as general, Histogram, MetricsScope};
 
 use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause, Traffic};
 use crate::codec::{ReasonCode, Version};

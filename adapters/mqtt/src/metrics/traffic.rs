@@ -2,7 +2,7 @@
 
 use std::array::from_fn;
 
-use weida_bridge::metrics::MetricsScope;
+use weida_engine::metrics::MetricsScope;
 
 use super::{Counter, PublishResult};
 use crate::codec::{PacketType, QoS};

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::task::Context;
 
 use tokio::time::Instant;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::{
+use weida_engine::adapter::ComponentError;
+use weida_engine::{
     AckTag, ComponentContext, ConnectionState, Outcome, Reason, RouteId, RouteTableError,
 };
 

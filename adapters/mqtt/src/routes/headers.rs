@@ -6,10 +6,10 @@ use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_bridge::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_engine::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
 
 use super::topic::{ERROR, PEER, RESERVED_PREFIX, VIA, is_gateway_only};
 use crate::broker::router::seconds_left;
@@ -100,7 +100,7 @@ impl MappedProperties<'_> {
     /// Fills the envelope.
     ///
     /// # Errors
-    /// Fails if the headers exceed [`weida_bridge::message::limits::MAX_HEADERS_BYTES`].
+    /// Fails if the headers exceed [`weida_engine::message::limits::MAX_HEADERS_BYTES`].
     pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
         let message = self.message;
         if let Some(lifetime) = message.lifetime() {
@@ -408,7 +408,7 @@ fn is_traceparent(value: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weida_bridge::Topic;
+    use weida_engine::Topic;
 
     fn envelope() -> Envelope {
         Envelope::new(Topic::default(), Bytes::new(), Instant::now())
@@ -499,7 +499,7 @@ mod tests {
         map_into(&with_properties(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
         let back = from_envelope(&mapped, mapped.received_at).properties;
         assert_eq!(back, with_properties(1000));
-        let too_many = with_properties(weida_bridge::message::limits::MAX_HEADERS_BYTES);
+        let too_many = with_properties(weida_engine::message::limits::MAX_HEADERS_BYTES);
         assert!(map_into(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
     }
 
@@ -586,7 +586,7 @@ mod tests {
     fn amqp_correlation_id_and_reply_address_are_mapped() {
         for (text, code) in [("abc", 0), ("YWJj", b'x')] {
             let mut mapped = envelope();
-            let kind = weida_bridge::HeaderType::from_code(code);
+            let kind = weida_engine::HeaderType::from_code(code);
             let headers = &mut mapped.headers;
             headers.push_typed(AMQP_CORRELATION_ID, text, kind).unwrap();
             headers.push(AMQP_REPLY_TO, "answers").unwrap();

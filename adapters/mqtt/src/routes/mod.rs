@@ -20,8 +20,8 @@ mod topic;
 pub(crate) use topic::REPLY_PREFIX;
 pub use topic::{MQTT, RESERVED_TOPICS};
 
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::{RouteId, RouteTableError};
+use weida_engine::adapter::ComponentError;
+use weida_engine::{RouteId, RouteTableError};
 
 /// Builds the error for a route whose source or sink handle is unavailable.
 pub(crate) fn route_error(route: &RouteId, error: RouteTableError) -> ComponentError {

@@ -2,10 +2,10 @@
 
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::{
+use weida_core::PeerIdentity;
+use weida_engine::{
     DropCause, Envelope, Headers, Outcome, Reason, Refusal, RetainPolicy, Route, Topic, Via,
 };
-use weida_core::PeerIdentity;
 
 use super::headers::{self, ConvertedProperties};
 use super::topic::RESERVED_TOPICS;
@@ -159,7 +159,7 @@ impl PublishConverter {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use weida_bridge::Template;
+    use weida_engine::Template;
 
     use super::*;
     use crate::routes::topic::MQTT;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::{Outcome, RequestFailure};
+use weida_engine::{Outcome, RequestFailure};
 
 use super::headers::{error, from_reply};
 use crate::codec::{Publish, QoS, TopicName};

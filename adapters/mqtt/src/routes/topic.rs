@@ -1,21 +1,21 @@
 //! MQTT topic syntax, reserved topics and reserved header names.
 
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{ReservedNames, Topic, TopicSyntax};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{ReservedNames, Topic, TopicSyntax};
 
 use crate::codec::TopicName;
 
 /// MQTT topic names: levels at `/`, wildcards `+` and final `#`, never empty.
 ///
 /// ```
-/// use weida_bridge::WEIDA;
+/// use weida_engine::WEIDA;
 /// use weida_mqtt::MQTT;
 ///
 /// assert_eq!(MQTT.name_to(&WEIDA, "spBv1.0/G/n 1")?, "spBv1%2E0.G.n 1");
 /// assert_eq!(WEIDA.name_to(&MQTT, "a.%2A.b")?, "a/*/b");
-/// # Ok::<(), weida_bridge::NameError>(())
+/// # Ok::<(), weida_engine::NameError>(())
 /// ```
-pub const MQTT: TopicSyntax = weida_bridge::message::names::syntax::MQTT;
+pub const MQTT: TopicSyntax = weida_engine::message::names::syntax::MQTT;
 
 /// Topics that a route publishes to only if its topic template contains them literally: the
 /// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.
@@ -55,7 +55,7 @@ impl TopicCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weida_bridge::WEIDA;
+    use weida_engine::WEIDA;
 
     #[test]
     fn topic_mapping_round_trips() {

@@ -6,8 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use weida_bridge::ComponentContext;
-use weida_bridge::adapter::ComponentError;
+use weida_engine::ComponentContext;
+use weida_engine::adapter::ComponentError;
 use weida_net::PreparedTls;
 
 use super::MqttServer;

@@ -8,10 +8,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::access::auth::Admission;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::metrics::label;
-use weida_bridge::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
+use weida_engine::access::auth::Admission;
+use weida_engine::adapter::ComponentError;
+use weida_engine::metrics::label;
+use weida_engine::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
 use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;

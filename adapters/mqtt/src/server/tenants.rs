@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_bridge::Pressure;
+use weida_engine::Pressure;
 
 use crate::broker::io::{PublishFinisher, TenantShare};
 use crate::broker::quota::{Quota, QuotaPool};

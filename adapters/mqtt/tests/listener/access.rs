@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use weida_bridge::access::acl::{OnExceed, PublishRate};
-use weida_bridge::config::{Count, Size};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{ConnectionState, MemoryRouteTable, RouteTable};
+use weida_engine::access::acl::{OnExceed, PublishRate};
+use weida_engine::config::{Count, Size};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config};
 use weida_mqtt::metrics::{Operation, RejectionCause};
@@ -310,10 +310,10 @@ async fn exceeding_the_rate_limit_disconnects_if_configured() {
 /// Denies `cmd/#`, and has the route `up`, which removes the first level of `up/#`.
 fn renaming_config() -> Config {
     let mut ingress = crate::common::push_route("up", "up/#");
-    let syntax = &weida_bridge::message::names::syntax::MQTT;
+    let syntax = &weida_engine::message::names::syntax::MQTT;
     ingress.route.source_syntax = syntax;
     ingress.route.filters = vec!["up/#".into()];
-    ingress.route.topic = weida_bridge::Template::parse("{rest}", syntax).unwrap();
+    ingress.route.topic = weida_engine::Template::parse("{rest}", syntax).unwrap();
     let mut config = config();
     config.ingress = vec![ingress];
     config.acl[0].deny_publish = filters(&["cmd/#"]);
@@ -349,7 +349,7 @@ async fn resent_retained_message_keeps_its_publisher_and_its_deny_rules() {
 #[tokio::test]
 async fn publish_is_refused_if_its_route_would_map_it_to_a_denied_topic() {
     let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("up", weida_bridge::Outcome::Receipt);
+    let probe = route_table.add_ingress("up", weida_engine::Outcome::Receipt);
     let server = TestServer::start(renaming_config(), route_table).await;
     let mut client = server.client("c").await;
     let denied = client.publish_acked("up/cmd/open", b"").await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::config::{Count, Parsed};
+use weida_engine::config::{Count, Parsed};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, QueueFull};
 

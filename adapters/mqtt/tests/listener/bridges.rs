@@ -1,7 +1,7 @@
 //! Clients that are bridges from a Mosquitto broker.
 
-use weida_bridge::config::Size;
-use weida_bridge::{AckOn, MemoryRouteTable};
+use weida_engine::config::Size;
+use weida_engine::{AckOn, MemoryRouteTable};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, Version};
 
 use crate::common::client::message;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::sleep;
-use weida_bridge::config::{Count, Size};
+use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{
     Encoder, Packet, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Version,

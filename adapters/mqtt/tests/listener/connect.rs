@@ -1,6 +1,6 @@
 //! Tests of CONNECT handling and CONNACK reason codes.
 
-use weida_bridge::config::{Count, Time};
+use weida_engine::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::config::{Count, Size};
+use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
 use weida_mqtt::metrics::CloseCause;

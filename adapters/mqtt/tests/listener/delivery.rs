@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::config::{Count, Size};
-use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
-use weida_bridge::metrics::RetryCause;
-use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
+use weida_engine::config::{Count, Size};
+use weida_engine::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
+use weida_engine::metrics::RetryCause;
+use weida_engine::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
 

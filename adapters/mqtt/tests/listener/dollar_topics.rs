@@ -1,6 +1,6 @@
 //! Topics that start with `$`, which an ACL rule has to name.
 
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{QoS, ReasonCode};
 
 use crate::common::client::message;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use weida_bridge::store::{Batch, KeyRange};
-use weida_bridge::{AckOn, MemoryRouteTable, Outcome, Store};
+use weida_engine::store::{Batch, KeyRange};
+use weida_engine::{AckOn, MemoryRouteTable, Outcome, Store};
 use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{QoS, ReasonCode};
 
 use crate::common::{Client, ConnectOptions, TestServer, allow, config, push_route};

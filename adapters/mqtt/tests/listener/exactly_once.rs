@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 
 use crate::common::client::message;

@@ -8,7 +8,7 @@ use crate::common::{
     persistent_options,
 };
 use bytes::Bytes;
-use weida_bridge::config::Count;
+use weida_engine::config::Count;
 use weida_mqtt::codec::{
     Packet, PublishProperties, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Utf8Bytes,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::{MemoryRouteTable, Outcome, Store};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::{MemoryRouteTable, Outcome, Store};
 use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::codec::{QoS, ReasonCode};
 

@@ -1,7 +1,7 @@
 //! Malformed and illegal packets over a socket: the server sends the reason code and closes the
 //! connection.
 
-use weida_bridge::config::Size;
+use weida_engine::config::Size;
 use weida_mqtt::codec::{ReasonCode, Version};
 
 use crate::common::{Client, TestServer};
@@ -293,7 +293,7 @@ async fn oversized_user_properties_reject_the_message() {
 
 #[tokio::test]
 async fn qos_1_beyond_the_receive_maximum_is_tolerated() {
-    use weida_bridge::{MemoryRouteTable, Outcome};
+    use weida_engine::{MemoryRouteTable, Outcome};
     use weida_mqtt::codec::QoS;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::config::Count;
+use weida_engine::config::Count;
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions,
     SubscribeProperties, TopicFilter, Unsubscribe, UserProperties,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weida_bridge::{Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle};
+use weida_engine::{Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::metrics::CloseCause;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use weida_bridge::adapter::RouteStats;
-use weida_bridge::config::Size;
-use weida_bridge::{
+use weida_engine::adapter::RouteStats;
+use weida_engine::config::Size;
+use weida_engine::{
     Component as _, ComponentContext, MemoryRouteTable, Outcome, RouteId, RouteTable,
     RouteTableError, SinkHandle, SourceHandle,
 };
@@ -49,7 +49,7 @@ async fn routes_change_under_connected_clients() {
     let reloaded = next.add_ingress("stays", Outcome::Receipt);
     let egress_probe = next.add_egress("down", 4);
     config.ingress = vec![push_route("stays", "stays/#"), push_route("new", "new/#")];
-    config.egress = vec![egress("down", weida_bridge::AckOn::Sent)];
+    config.egress = vec![egress("down", weida_engine::AckOn::Sent)];
     reload(&server, &config, &next).await;
 
     old.release_all();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
+use weida_engine::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
 
 use crate::common::client::{message, user_properties};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use weida_bridge::config::Count;
-use weida_bridge::{AckOn, MemoryRouteTable, Outcome, RetainPolicy};
+use weida_engine::config::Count;
+use weida_engine::{AckOn, MemoryRouteTable, Outcome, RetainPolicy};
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, SubscriptionId,
 };
@@ -324,7 +324,7 @@ async fn retain_policy_applies_to_messages_from_routes() {
             }
             outcomes.push(probe.push(envelope).await);
         }
-        let no_subscriber = Outcome::Dropped(weida_bridge::DropCause::NoSubscriber);
+        let no_subscriber = Outcome::Dropped(weida_engine::DropCause::NoSubscriber);
         let expected = match *id {
             "as-published" => [Outcome::Accepted, no_subscriber],
             "stripped" => [no_subscriber.clone(), no_subscriber],

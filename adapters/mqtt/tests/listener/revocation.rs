@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use weida_bridge::access::auth::Ban;
-use weida_bridge::config::Count;
+use weida_engine::access::auth::Ban;
+use weida_engine::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use weida_bridge::config::{Count, Size};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::config::{Count, Size};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckOn, ConnectionState, DropCause, MemoryRouteTable, Outcome, Principal, Refusal, RouteTable,
     Template,
 };

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use weida_bridge::config::{Count, Parsed};
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::config::{Count, Parsed};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use weida_mqtt::config::{QueueFull, SessionExpiry};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, MemoryRouteTable, Outcome};
+use weida_engine::{AckOn, MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Reassign, SessionExpiry};
 

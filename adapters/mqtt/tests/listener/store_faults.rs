@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use weida_bridge::Store;
-use weida_bridge::config::{Size, Time};
-use weida_bridge::store::{Batch, KeyRange};
+use weida_engine::Store;
+use weida_engine::config::{Size, Time};
+use weida_engine::store::{Batch, KeyRange};
 use weida_mqtt::broker::store::keys::{Table, listeners_heartbeat};
 use weida_mqtt::broker::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{
@@ -122,7 +122,7 @@ async fn failing_store_refuses_only_persistent_sessions() {
             Some(ReasonCode::ServerUnavailable)
         );
     }
-    assert!(!weida_bridge::Component::is_persisting(&server.handle));
+    assert!(!weida_engine::Component::is_persisting(&server.handle));
     server.client("short").await.ping().await;
     server.restore_disk();
     let mut accepted = Client::try_connect(server.addr, persistent_options("kept")).await;
@@ -425,7 +425,7 @@ async fn lost_subscriptions_are_reported_after_a_refused_connection_and_a_restar
         );
         server.restore_disk();
         eventually("the store has recovered", || {
-            weida_bridge::Component::is_persisting(&server.handle)
+            weida_engine::Component::is_persisting(&server.handle)
         })
         .await;
         if restarts {

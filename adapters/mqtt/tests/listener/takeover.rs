@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
-use weida_bridge::config::Count;
+use weida_engine::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 
@@ -199,7 +199,7 @@ const PUBLISH: &[u8] = b"\x30\x07\x00\x04datax";
 /// waits in the socket, and a subscriber to all topics.
 async fn server_that_reads_slowly() -> (TestServer, Client) {
     let mut config = config();
-    config.acl[0].rate = Some(weida_bridge::access::acl::PublishRate {
+    config.acl[0].rate = Some(weida_engine::access::acl::PublishRate {
         messages_per_second: Some(Count::new(5000)),
         ..Default::default()
     });

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use weida_bridge::config::{ClientAuth, ServerTlsConfig};
+use weida_engine::config::{ClientAuth, ServerTlsConfig};
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, QoS, ReasonCode, UserName,
     Version,

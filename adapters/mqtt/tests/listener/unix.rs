@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use tokio::net::UnixStream;
-use weida_bridge::MemoryRouteTable;
+use weida_engine::MemoryRouteTable;
 use weida_mqtt::MqttServer;
 use weida_mqtt::codec::{ReasonCode, Version};
 use weida_mqtt::config::{AuthMethod, Bind, Config, Listener};

@@ -1,7 +1,7 @@
 //! Behaviour specific to MQTT 3.1.1, which has no CONNACK properties or reason codes.
 
-use weida_bridge::config::{Count, Time};
-use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
+use weida_engine::config::{Count, Time};
+use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_bridge::MemoryRouteTable;
+use weida_engine::MemoryRouteTable;
 use weida_mqtt::codec::{
     Decoded, Decoder, Encoder, Limits, Packet, PacketId, QoS, ReasonCode, Version,
 };

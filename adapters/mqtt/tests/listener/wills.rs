@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_bridge::{AckOn, MemoryRouteTable, Outcome};
+use weida_engine::{AckOn, MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode};
 
 use crate::common::{Client, ConnectOptions, TestServer, allow, config, ingress};

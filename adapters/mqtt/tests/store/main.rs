@@ -3,10 +3,10 @@
 mod props;
 mod vectors;
 
-use weida_bridge::SessionKey;
+use weida_engine::SessionKey;
 use weida_mqtt::broker::store::keys::StoredKey;
 
 fn session() -> StoredKey {
-    let ann = weida_bridge::Principal::user("ann");
+    let ann = weida_engine::Principal::user("ann");
     StoredKey::of(&SessionKey::new("fleet", ann, "sensor-7"))
 }

@@ -4,9 +4,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use weida_bridge::SessionKey;
-use weida_bridge::store::KeyRange;
-use weida_bridge::store::MemoryStore;
+use weida_engine::SessionKey;
+use weida_engine::store::KeyRange;
+use weida_engine::store::MemoryStore;
 use weida_mqtt::broker::store::keys::{self, QueueId, StoredKey, Table};
 use weida_mqtt::broker::store::rows::{MessageRow, decode_row, encode_row};
 use weida_mqtt::codec::{
@@ -65,7 +65,7 @@ prop_compose! {
 }
 
 fn stored(name: &str) -> StoredKey {
-    let ann = weida_bridge::Principal::user("ann");
+    let ann = weida_engine::Principal::user("ann");
     StoredKey::of(&SessionKey::new("fleet", ann, name))
 }
 

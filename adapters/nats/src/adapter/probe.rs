@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::status::BrokerStatus;
-use weida_bridge::adapter::{ComponentError, ComponentSpec, ProbeResult, RouteEndSpec, RouteSpec};
-use weida_bridge::config::format_size;
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{GatewayId, Route};
+use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::adapter::{ComponentError, ComponentSpec, ProbeResult, RouteEndSpec, RouteSpec};
+use weida_engine::config::format_size;
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{GatewayId, Route};
 use weida_net::{Disconnect, DisconnectKind};
 
 use crate::client::{
@@ -397,7 +397,7 @@ fn published_subjects(route: &Route) -> Vec<String> {
 fn published_subject(route: &Route, filter: &str) -> String {
     let source = route.source_syntax;
     let [one, rest] = source.wildcards();
-    let is_mapped = route.topic_mapping != weida_bridge::TopicMapping::default();
+    let is_mapped = route.topic_mapping != weida_engine::TopicMapping::default();
     // `TopicSyntax::filter_to` would widen `plant/#` to `>`, because it also matches `plant`.
     let translate = |level: &str| match Some(level) {
         wildcard if wildcard == rest || filter.is_empty() => ">".to_owned(),
@@ -430,7 +430,7 @@ fn published_subject(route: &Route, filter: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::Template;
+    use weida_engine::Template;
 
     use super::*;
 
@@ -445,7 +445,7 @@ mod tests {
         ] {
             let route = Route {
                 filters: vec!["plant/+/#".to_owned()],
-                source_syntax: &weida_bridge::message::names::syntax::MQTT,
+                source_syntax: &weida_engine::message::names::syntax::MQTT,
                 ..Route::new("r".into(), Template::parse(template, &NATS).unwrap())
             };
             assert_eq!(published_subjects(&route), [expected], "{template}");

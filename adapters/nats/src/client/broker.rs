@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{BrokerConfig, ClientTlsConfig};
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{BrokerConfig, ClientTlsConfig};
 use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
 
 use super::handler::Connect;

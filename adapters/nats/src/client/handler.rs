@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::{ConnectionState, Untrusted};
+use weida_engine::{ConnectionState, Untrusted};
 use weida_net::{BrokerUrl, Disconnect};
 
 use super::Broker;

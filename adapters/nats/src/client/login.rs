@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use tracing::warn;
-use weida_bridge::config::{BrokerConfig, Secret};
+use weida_engine::config::{BrokerConfig, Secret};
 
 use crate::config::BrokerOptions;
 

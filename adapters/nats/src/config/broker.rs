@@ -3,10 +3,10 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::config::{
+use weida_engine::config::{
     BrokerConfig, Diagnostics, FilePath, HOUR, SECOND, Secret, Section, Time, files,
 };
-use weida_bridge::report;
+use weida_engine::report;
 use weida_net::{UrlSyntax, WebSocketSyntax, check};
 
 use super::check_name;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, Diagnostics, HOUR, Section, Time};
-use weida_bridge::report;
+use weida_engine::config::{Count, Diagnostics, HOUR, Section, Time};
+use weida_engine::report;
 
 use super::{check_bucket, check_name};
 

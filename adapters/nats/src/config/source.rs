@@ -3,11 +3,11 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::adapter::RouteEndSpec;
-use weida_bridge::config::{
+use weida_engine::adapter::RouteEndSpec;
+use weida_engine::config::{
     Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR, list_help,
 };
-use weida_bridge::report;
+use weida_engine::report;
 
 use super::subject::{translate_other_wildcards, widen_partial_wildcards};
 use super::{check_bucket, check_name};

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use weida_bridge::config::{invalid, list_help};
+use weida_engine::config::{invalid, list_help};
 
 use crate::codec::{QueueGroup, Subject, is_filter};
 

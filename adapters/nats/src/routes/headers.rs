@@ -3,10 +3,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
-use weida_bridge::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Trace, Via};
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
+use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_engine::{Envelope, HeaderNames, Headers, HeadersError, Trace, Via};
 
 use super::kv::{self, KeyChange};
 use super::topic::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};

@@ -1,6 +1,6 @@
 //! The changes to a key of a bucket, and the headers that represent them.
 
-use weida_bridge::{Envelope, HeadersError};
+use weida_engine::{Envelope, HeadersError};
 
 use crate::codec::HeaderList;
 

@@ -18,7 +18,7 @@ mod topic;
 
 use std::convert::Infallible;
 
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
 pub use self::topic::NATS;

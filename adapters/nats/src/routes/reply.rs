@@ -1,7 +1,7 @@
 //! Converts between NATS replies and request outcomes.
 
 use bytes::Bytes;
-use weida_bridge::{DropCause, Outcome, Refusal, Reply, RequestFailure};
+use weida_engine::{DropCause, Outcome, Refusal, Reply, RequestFailure};
 
 use super::headers::{
     MSG_ID, content_type, content_type_name, is_application_header, is_content_type,

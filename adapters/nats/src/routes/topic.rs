@@ -1,7 +1,7 @@
 //! NATS subject syntax, reserved subjects and reserved header names.
 
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{ReservedNames, TopicSyntax};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{ReservedNames, TopicSyntax};
 
 use crate::codec::Subject;
 use crate::config::Target;
@@ -13,14 +13,14 @@ use crate::config::Target;
 /// name can end a protocol line.
 ///
 /// ```
-/// use weida_bridge::WEIDA;
+/// use weida_engine::WEIDA;
 /// use weida_nats::NATS;
 ///
 /// assert_eq!(WEIDA.name_to(&NATS, "plant.hall 7..temp")?, "plant.hall%207.%%.temp");
 /// assert_eq!(NATS.name_to(&WEIDA, "a.%3E")?, "a.>");
-/// # Ok::<(), weida_bridge::NameError>(())
+/// # Ok::<(), weida_engine::NameError>(())
 /// ```
-pub const NATS: TopicSyntax = weida_bridge::message::names::syntax::NATS;
+pub const NATS: TopicSyntax = weida_engine::message::names::syntax::NATS;
 
 /// Returns the subjects that a route may publish to only if its subject template spells them out:
 /// the server's APIs, inboxes, and the reply prefixes of service imports and superclusters.
@@ -95,7 +95,7 @@ pub(super) fn is_server_command(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use weida_bridge::WEIDA;
+    use weida_engine::WEIDA;
 
     use super::*;
     use crate::codec::is_literal;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::metrics::BROKER_DISCONNECTS;
-use weida_bridge::{
+use weida_engine::metrics::BROKER_DISCONNECTS;
+use weida_engine::{
     AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };
@@ -188,7 +188,7 @@ async fn system_and_excluded_reply_subjects_get_no_reply() {
     source.spec.route.replies.prefixes = vec!["_INBOX.".into(), "$".into()];
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Refused(weida_bridge::Refusal::Rejected));
+    let probe = route_table.add_ingress("in", Outcome::Refused(weida_engine::Refusal::Rejected));
     let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let sid = peer.wait_for_subscription("a.>").await;

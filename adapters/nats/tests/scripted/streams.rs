@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{
+use weida_engine::engine::RouteSettings;
+use weida_engine::{
     AckOn, DeliveryClass, MemoryRouteTable, Pattern, Route, RouteTable, SourceHandle,
 };
 use weida_nats::codec::HeaderBlock;

@@ -1,7 +1,7 @@
 //! Tests of key-value buckets.
 
 use serde_json::json;
-use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
+use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_testkit::eventually;
 
 use crate::fixture::{

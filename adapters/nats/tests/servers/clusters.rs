@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::metrics::BROKER_CONNECTS;
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_testkit::eventually;
 
 use crate::fixture::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::{MemoryRouteTable, Outcome};
 
 use crate::fixture::{
     Fixture, Server, Table, Version, broker_config, connect_client, durable, next, stream_source,

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
-use weida_bridge::{
+use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Pattern, Route,
     RouteId, Template, Topic, WEIDA,
 };

@@ -11,8 +11,8 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use futures_util::future::join_all;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
-use weida_bridge::metrics::{BROKER_CONNECTS, BROKER_DISCONNECTS};
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::metrics::{BROKER_CONNECTS, BROKER_DISCONNECTS};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_testkit::TestCa;
 
 use crate::fixture::{
@@ -35,7 +35,7 @@ fn nkey(user: &KeyPair) -> String {
     format!("nkey_seed = '{}'", user.seed().unwrap())
 }
 
-fn start(broker: &Table) -> (Fixture, weida_bridge::adapter::memory::EgressProbe) {
+fn start(broker: &Table) -> (Fixture, weida_engine::adapter::memory::EgressProbe) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     (

@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use weida_bridge::{DropCause, Envelope, MemoryRouteTable, Outcome};
+use weida_engine::{DropCause, Envelope, MemoryRouteTable, Outcome};
 use weida_nats::metrics::{ACKED, MAX_DELIVERIES};
 use weida_testkit::eventually;
 
@@ -55,7 +55,7 @@ async fn pull_without_ack(client: &TestClient, payload: &str) -> async_nats::Mes
 fn start(
     server: &Server,
     outcome: Outcome,
-) -> (Fixture, weida_bridge::adapter::memory::IngressProbe) {
+) -> (Fixture, weida_engine::adapter::memory::IngressProbe) {
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", outcome);

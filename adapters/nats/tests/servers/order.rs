@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::engine::{Ordering, RouteSettings};
-use weida_bridge::{MemoryRouteTable, Outcome, RouteTable};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::engine::{Ordering, RouteSettings};
+use weida_engine::{MemoryRouteTable, Outcome, RouteTable};
 use weida_nats::metrics::{NACKED, PUBLISH_ACKS, REDELIVERED};
 use weida_testkit::{TcpRelay, eventually, eventually_some};
 
@@ -275,7 +275,7 @@ async fn redelivered_message_is_stored_once(version: Version) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let mut sink = stream_sink("out", stream("OUT"));
-    sink.spec.route.topic = weida_bridge::Template::parse("out", &weida_nats::NATS).unwrap();
+    sink.spec.route.topic = weida_engine::Template::parse("out", &weida_nats::NATS).unwrap();
     let writer = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     for _ in 0..2 {
         let route_table = MemoryRouteTable::new();

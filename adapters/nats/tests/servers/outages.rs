@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use weida_bridge::adapter::memory::{EgressProbe, IngressProbe};
-use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::metrics::BROKER_CONNECTS;
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::{TcpRelay, eventually, free_port};
 

@@ -2,7 +2,7 @@
 
 use async_nats::ConnectOptions;
 use serde_json::json;
-use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome};
+use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome};
 
 use crate::fixture::{
     Fixture, Server, TestClient, Version, broker_config, core, durable, envelope, push, stream,

@@ -1,8 +1,8 @@
 //! Tests of `Adapter::probe`, which implements `check --connect`.
 
 use serde_json::json;
-use weida_bridge::Template;
-use weida_bridge::adapter::Adapter;
+use weida_engine::Template;
+use weida_engine::adapter::Adapter;
 use weida_nats::{NATS, NatsAdapter};
 
 use crate::fixture::{

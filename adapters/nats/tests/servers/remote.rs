@@ -1,7 +1,7 @@
 //! Tests of servers behind WebSocket, and of JetStream in another domain or account.
 
 use sha2::{Digest, Sha256};
-use weida_bridge::{MemoryRouteTable, Outcome};
+use weida_engine::{MemoryRouteTable, Outcome};
 use weida_testkit::{TestCa, free_port};
 
 use crate::fixture::{

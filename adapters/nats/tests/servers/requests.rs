@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure};
+use weida_engine::metrics::BROKER_CONNECTS;
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure};
 use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 

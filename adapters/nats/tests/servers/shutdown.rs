@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{DeliveryClass, MemoryRouteTable, Outcome};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::metrics::BROKER_CONNECTS;
+use weida_engine::{DeliveryClass, MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 

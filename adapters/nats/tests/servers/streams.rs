@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::task::JoinSet;
-use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal};
+use weida_engine::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal};
 use weida_nats::metrics::{ACKED, NACKED, PUBLISH_ACKS, REDELIVERED, TERMINATED};
 use weida_testkit::{Direction, eventually};
 

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, WEIDA};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::metrics::BROKER_CONNECTS;
+use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, WEIDA};
 use weida_nats::metrics::RESERVED_META_REMOVED;
 use weida_testkit::eventually;
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentSpec, GatewaySettings, Instance, RouteEndSpec, RouteSpec,
     SinkCaps, SourceCaps,
 };
-use weida_bridge::config::{Config, Diagnostics, Section, testing};
-use weida_bridge::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use weida_bridge::metrics::Metric;
-use weida_bridge::{DeliveryClass, MemoryRouteTable, Route};
+use weida_engine::config::{Config, Diagnostics, Section, testing};
+use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use weida_engine::metrics::Metric;
+use weida_engine::{DeliveryClass, MemoryRouteTable, Route};
 use weida_nats::{NATS, NatsAdapter};
 
 /// The timeout of one test step.
@@ -135,7 +135,7 @@ impl RunningAdapter {
     /// Builds and runs the component. `route_table` must already have its routes.
     pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, route_table: &MemoryRouteTable) -> Self {
         let mut cx = route_table.context();
-        cx.status = weida_bridge::adapter::status::BrokerStatus::new(&cx.metrics);
+        cx.status = weida_engine::adapter::status::BrokerStatus::new(&cx.metrics);
         let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
         let stop = CancellationToken::new();
         let mut task = JoinSet::new();

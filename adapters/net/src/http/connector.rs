@@ -14,8 +14,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{BrokerConfig, ClientTlsConfig, files};
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{BrokerConfig, ClientTlsConfig, files};
 
 use super::HttpOptions;
 use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, connect_tcp, tls, with_timeout};

@@ -13,7 +13,7 @@ use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
-use weida_bridge::config::ClientTlsConfig;
+use weida_engine::config::ClientTlsConfig;
 
 use crate::certificate::{has_alternative_name, is_version_1, public_key};
 use crate::expiry::not_after;

@@ -13,12 +13,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida::Trust;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{
     ComponentError, Incident, Peers, PreparedReload, Reload, ReloadPlan, Task,
 };
-use weida_bridge::config::{Bind, Limits};
-use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
+use weida_engine::config::{Bind, Limits};
+use weida_engine::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
 
 use super::{Spec, WeidaAdapter, bound_ends};
 use crate::listener::{Listener, max_message_bytes};

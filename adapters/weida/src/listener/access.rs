@@ -17,12 +17,12 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
-use weida_bridge::access::auth::{Admission, ClientInfo, Identity, Revocation, Security};
-use weida_bridge::adapter::RouteStats;
-use weida_bridge::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
-use weida_bridge::config::Limits;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, ComponentContext, Principal, SessionRef};
+use weida_engine::access::auth::{Admission, ClientInfo, Identity, Revocation, Security};
+use weida_engine::adapter::RouteStats;
+use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
+use weida_engine::config::Limits;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{BoxFuture, ComponentContext, Principal, SessionRef};
 
 use crate::errors::NOT_AUTHORIZED;
 use crate::listener::acl::ListenerAcl;

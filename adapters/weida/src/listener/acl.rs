@@ -17,11 +17,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tracing::info;
 use weida::{IncomingTransfer, SubscriptionRequest};
-use weida_bridge::access::acl::{AclClient, AclRule, Coverage, Pattern, Permissions};
-use weida_bridge::access::auth::Identity;
-use weida_bridge::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
-use weida_bridge::{Rejection, RouteTable, Untrusted};
 use weida_core::{Fingerprint, PeerIdentity};
+use weida_engine::access::acl::{AclClient, AclRule, Coverage, Pattern, Permissions};
+use weida_engine::access::auth::Identity;
+use weida_engine::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
+use weida_engine::{Rejection, RouteTable, Untrusted};
 
 /// The ACL of one listener. Clones share the rules, which a reload replaces.
 #[derive(Clone)]
@@ -95,7 +95,7 @@ impl PeerPermissions {
             };
             Permissions::from_rules(rules, &client)
         };
-        let peer = |key: &str| resolve(Identity::new(weida_bridge::Principal::key("peer", key)));
+        let peer = |key: &str| resolve(Identity::new(weida_engine::Principal::key("peer", key)));
         let principals = rules.iter().flat_map(|rule| &rule.principals);
         let keys = principals.filter_map(|principal| principal.parts().0.strip_prefix("peer:"));
         Self {
@@ -298,9 +298,9 @@ impl fmt::Display for Principal {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryRouteTable;
-    use weida_bridge::config::Diagnostics;
-    use weida_bridge::config::testing::section;
+    use weida_engine::MemoryRouteTable;
+    use weida_engine::config::Diagnostics;
+    use weida_engine::config::testing::section;
 
     use super::*;
 

@@ -17,16 +17,16 @@ use weida::extension_keys::HEADERS;
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::message::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
-use weida_bridge::message::reserved::{HeaderDirection, SUBSCRIPTION_HEADER, is_reserved};
-use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
-    Via, WEIDA,
-};
 use weida_broker::{Codec, Outgoing, ProducerSequence, RefusalAction, Sequence};
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_engine::adapter::RouteSpec;
+use weida_engine::message::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
+use weida_engine::message::reserved::{HeaderDirection, SUBSCRIPTION_HEADER, is_reserved};
+use weida_engine::{
+    DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
+    Via, WEIDA,
+};
 
 use super::origin;
 use super::topic::{MAX_WRAPPED_TOPIC_BYTES, destination_topic, shorten};

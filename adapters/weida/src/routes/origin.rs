@@ -8,9 +8,9 @@ use std::borrow::Cow;
 
 use weida::extension_keys::{EARLIER_HOPS, FORWARDED_PRINCIPAL, ORIGINAL_TOPIC};
 use weida::{ExtensionItem, ExtensionValue, Fingerprint, IncomingMeta, TransferMeta};
-use weida_bridge::message::reserved::SUBSCRIPTION_HEADER;
-use weida_bridge::{Envelope, Headers};
 use weida_broker::ProducerSequence;
+use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
+use weida_engine::{Envelope, Headers};
 
 /// The topic as the message's first source named it.
 const TOPIC_HEADER: &str = "gateway.original-topic";

@@ -16,13 +16,13 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida_bridge::adapter::{
+use weida_broker::{QueueKind, QueueLimits};
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, Incident, QueueControl, QueueStorage, Queues,
 };
-use weida_bridge::engine::{Overflow, SpoolContents};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
-use weida_broker::{QueueKind, QueueLimits};
+use weida_engine::engine::{Overflow, SpoolContents};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
 use self::admin::QueueMetrics;
 use self::host::QueueHost;

@@ -7,8 +7,8 @@ use bytes::{BufMut as _, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::Instant;
 use weida::{IncomingMeta, OutgoingTransfer, TransferMeta};
-use weida_bridge::{DropCause, Envelope, Outcome, Refusal, Reply, RequestFailure, Topic};
 use weida_broker::transfer::write_payload;
+use weida_engine::{DropCause, Envelope, Outcome, Refusal, Reply, RequestFailure, Topic};
 
 use crate::errors::SendFailure;
 use crate::routes::headers::{

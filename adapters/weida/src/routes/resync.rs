@@ -1,4 +1,4 @@
-//! Carries the requests of [`weida_bridge::message::resync`] from a receiving gateway back to the sending
+//! Carries the requests of [`weida_engine::message::resync`] from a receiving gateway back to the sending
 //! one. `docs/decisions/0046-between-gateways.md` specifies the formats.
 //!
 //! - A pusher sends a *query*: an empty transfer with the number of requests that it knows of. The
@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 use weida::{
     Acknowledgement, IncomingTransfer, Pusher, REFUSED_LEVEL, ReportMode, Subscriber, codes,
 };
-use weida_bridge::{Backoff, Completer, ConnectionState, ResyncRequests, SourceHandle};
 use weida_broker::transfer::{DeliveryReport, ReportQueue};
+use weida_engine::{Backoff, Completer, ConnectionState, ResyncRequests, SourceHandle};
 
 use crate::client::LinkState;
 use crate::listener::resync::REQUEST_FILTER;

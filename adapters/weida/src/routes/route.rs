@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use weida_bridge::adapter::{DeliveryReports, RouteSpec, RouteStats};
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{ComponentContext, RouteId, RouteTableError, SourceHandle};
+use weida_engine::adapter::{DeliveryReports, RouteSpec, RouteStats};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{ComponentContext, RouteId, RouteTableError, SourceHandle};
 
 /// One configuration of a route with a weida end.
 pub(crate) struct WeidaRoute {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::Publisher;
-use weida_bridge::adapter::{FanOut, TopicDrops};
-use weida_bridge::engine::Unroutable;
-use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
+use weida_engine::adapter::{FanOut, TopicDrops};
+use weida_engine::engine::Unroutable;
+use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
 
 pub(crate) use self::push::PushSink;
 pub(crate) use self::request::RequestSink;

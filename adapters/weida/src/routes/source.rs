@@ -12,7 +12,7 @@ mod queue;
 mod reply;
 mod subscribe;
 
-use weida_bridge::SourceHandle;
+use weida_engine::SourceHandle;
 
 pub(crate) use self::pull::{PullEndpoint, PullSource};
 pub(crate) use self::queue::QueueSource;

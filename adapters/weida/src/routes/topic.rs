@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::{DropCause, Envelope, ReservedNames};
 use weida_core::topic::MAX_TOPIC_BYTES;
+use weida_engine::adapter::RouteSpec;
+use weida_engine::{DropCause, Envelope, ReservedNames};
 
 use crate::errors::SendFailure;
 

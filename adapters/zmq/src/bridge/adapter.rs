@@ -8,15 +8,15 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use tracing::warn;
-use weida_bridge::WEIDA;
-use weida_bridge::access::acl::StoredPublish;
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::{
+use weida_engine::WEIDA;
+use weida_engine::access::acl::StoredPublish;
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
-use weida_bridge::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig};
-use weida_bridge::engine::{Ordering, Unroutable};
+use weida_engine::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig};
+use weida_engine::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
 use super::config::check::{TableChecker, parse_key};
@@ -435,7 +435,7 @@ fn required_key(text: Option<&str>) -> Result<Zeroizing<[u8; 32]>, ComponentErro
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::config::testing::section;
+    use weida_engine::config::testing::section;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Bind, Count, FilePath, GIB, HOUR, KIB, OneOrMany, Secret, Size, Time};
+use weida_engine::config::{Bind, Count, FilePath, GIB, HOUR, KIB, OneOrMany, Secret, Size, Time};
 
 use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::CurveKey;

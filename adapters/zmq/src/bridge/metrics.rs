@@ -1,15 +1,15 @@
 //! The metrics of one ZeroMQ socket. Each metric has the label `listener` or `broker`.
 
 use parking_lot::Mutex;
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::metrics::{
+use weida_engine::adapter::ComponentContext;
+use weida_engine::metrics::{
     self as shared, Counter, Gauge, Metric, MetricsScope, RefusedCause, RefusedOp, label,
 };
 
 use super::config::settings::{Side, SocketSettings};
 use crate::engine::SharedSocket;
 
-weida_bridge::metrics! {
+weida_engine::metrics! {
     PEERS: Gauge "zmq_peers" []
         "Connected peers.";
     SUBSCRIPTIONS: Gauge "zmq_subscriptions" []

@@ -1,6 +1,6 @@
 //! Describes ZeroMQ peers to the gateway's `init` and `bridge` commands.
 
-use weida_bridge::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, Question, UrlScheme};
+use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, JoinSetup, Question, UrlScheme};
 
 pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     name: "zmq",

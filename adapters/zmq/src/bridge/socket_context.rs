@@ -12,13 +12,13 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_bridge::access::auth::Identity;
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::adapter::clients::{Activity, ClientRegistration};
-use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
-use weida_bridge::config::Secret;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{
+use weida_engine::access::auth::Identity;
+use weida_engine::adapter::ComponentContext;
+use weida_engine::adapter::clients::{Activity, ClientRegistration};
+use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
+use weida_engine::config::Secret;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{
     Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, SessionRef, SourceHandle,
     Untrusted,
 };
@@ -630,8 +630,8 @@ fn disconnect_reason(detail: &str) -> DisconnectReason {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryRouteTable;
-    use weida_bridge::config::Limits;
+    use weida_engine::MemoryRouteTable;
+    use weida_engine::config::Limits;
 
     use super::*;
     use crate::core::NewPeer;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures_util::FutureExt;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::access::acl::AclRule;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{

@@ -1,6 +1,6 @@
 //! Tests that a peer's routing ID is used only as a label, never as an authenticated identity.
 
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, DealerSocket, Message, SocketOptions};
 

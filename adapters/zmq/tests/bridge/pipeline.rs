@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, RouteTable};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, RouteTable};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::metrics::DisconnectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};

@@ -1,10 +1,10 @@
 //! A PUB socket as the destination of routes, including subscription checks.
 
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::config::Count;
-use weida_bridge::engine::{RouteEnds, RouteSettings};
-use weida_bridge::metrics::{RefusedCause, RefusedOp, RetryCause};
-use weida_bridge::{
+use weida_engine::adapter::ComponentContext;
+use weida_engine::config::Count;
+use weida_engine::engine::{RouteEnds, RouteSettings};
+use weida_engine::metrics::{RefusedCause, RefusedOp, RetryCause};
+use weida_engine::{
     DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable, RouteTableError,
     SinkHandle, SourceHandle, Topic,
 };

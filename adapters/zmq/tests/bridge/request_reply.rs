@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::engine::RouteSettings;
-use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
+use weida_engine::adapter::ComponentContext;
+use weida_engine::engine::RouteSettings;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};

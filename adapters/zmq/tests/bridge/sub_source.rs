@@ -1,6 +1,6 @@
 //! A SUB socket as the source of routes.
 
-use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::free_address;
 use weida_zmq::bridge::metrics::DisconnectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding};

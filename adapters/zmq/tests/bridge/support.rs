@@ -7,12 +7,12 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::access::auth::testing::Users;
-use weida_bridge::access::auth::{PrincipalPattern, Security};
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::{AuthMethod, Bind, Limits, Parsed};
-use weida_bridge::{
+use weida_engine::access::acl::AclRule;
+use weida_engine::access::auth::testing::Users;
+use weida_engine::access::auth::{PrincipalPattern, Security};
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::{AuthMethod, Bind, Limits, Parsed};
+use weida_engine::{
     AckOn, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, Template, Topic, WEIDA,
 };
 use weida_zmq::SocketOptions;
@@ -52,8 +52,8 @@ pub(crate) struct TestAdapter {
     pub(crate) endpoint: String,
     pub(crate) metrics: Arc<SocketMetrics>,
     pub(crate) socket: ZmqSocket,
-    pub(crate) status: weida_bridge::adapter::status::BrokerStatus,
-    pub(crate) clients: weida_bridge::adapter::clients::ClientRegistry,
+    pub(crate) status: weida_engine::adapter::status::BrokerStatus,
+    pub(crate) clients: weida_engine::adapter::clients::ClientRegistry,
     pub(crate) security: Arc<Security>,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), ComponentError>>,

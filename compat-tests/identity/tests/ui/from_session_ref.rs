@@ -1,7 +1,7 @@
 //! A session reference is only for display and logs.
 
 use weida_core::PeerIdentity;
-use weida_bridge::SessionRef;
+use weida_engine::SessionRef;
 
 fn forge(claim: SessionRef) -> PeerIdentity {
     claim.into()

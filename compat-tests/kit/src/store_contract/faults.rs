@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use weida_bridge::store::{Batch, KeyRange, Store, StoreError, record};
+use weida_engine::store::{Batch, KeyRange, Store, StoreError, record};
 
 /// A simulated disk below a store.
 pub trait Medium {

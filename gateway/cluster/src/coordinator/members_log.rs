@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
-use weida_bridge::adapter::members::GatewayPhase;
-use weida_bridge::cluster::LogError;
+use weida_engine::adapter::members::GatewayPhase;
+use weida_engine::cluster::LogError;
 
 use super::Shared;
 use crate::announcement::Announcement;

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida_bridge::cluster::LogError;
+use weida_engine::cluster::LogError;
 
 use super::Shared;
 use crate::owner::Owner;

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
-use weida_bridge::MemoryStore;
-use weida_bridge::adapter::members::GatewayPhase;
-use weida_bridge::store::Batch;
+use weida_engine::MemoryStore;
+use weida_engine::adapter::members::GatewayPhase;
+use weida_engine::store::Batch;
 
 use super::gateway::Gateway;
 use super::{LEASE, Link, MAX_GATEWAYS, MEMBERS, STORE, Site, World, empty_store};

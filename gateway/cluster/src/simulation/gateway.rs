@@ -9,8 +9,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::BoxFuture;
-use weida_bridge::store::Batch;
+use weida_engine::BoxFuture;
+use weida_engine::store::Batch;
 
 use super::{LEASE, MEMBERS, STORE, Site, WINDOW, check_rows, key, value};
 use crate::{ClusterError, ClusterStatus, Coordinator, Ownership};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::StoreError;
-use weida_bridge::store::Batch;
+use weida_engine::StoreError;
+use weida_engine::store::Batch;
 
 use super::{LEASE, STORE, World, check_rows, key, member, value};
 use crate::record::{Kind, Record, VERSION};

@@ -13,9 +13,9 @@ use serde::Deserialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::warn;
-use weida_bridge::Untrusted;
-use weida_bridge::access::auth::Security;
-use weida_bridge::config::{FilePath, Secret};
+use weida_engine::Untrusted;
+use weida_engine::access::auth::Security;
+use weida_engine::config::{FilePath, Secret};
 use weida_net::UrlError;
 
 use crate::config::{DISCOVERY_PATH, JwtConfig};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use weida_bridge::access::auth::LoginError;
+use weida_engine::access::auth::LoginError;
 use zeroize::Zeroizing;
 
 use super::argon2_pool::Argon2Pool;

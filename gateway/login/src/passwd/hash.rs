@@ -3,7 +3,7 @@
 use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
-use weida_bridge::access::auth::scram;
+use weida_engine::access::auth::scram;
 
 use super::argon2_pool::Argon2Pool;
 use super::sha512::Sha512Hash;

@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weida_bridge::access::auth::LoginError;
-use weida_bridge::config::AuthMethod::{Http, Password};
-use weida_bridge::config::{Secret, Time};
+use weida_engine::access::auth::LoginError;
+use weida_engine::config::AuthMethod::{Http, Password};
+use weida_engine::config::{Secret, Time};
 use weida_login::{CalloutConfig, CredentialConfig};
 use weida_testkit::eventually;
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use tokio::task::JoinSet;
-use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
-use weida_bridge::config::{AuthMethod, FilePath};
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
+use weida_engine::config::{AuthMethod, FilePath};
 use weida_login::{CredentialConfig, Credentials};
 
 /// The logins of a gateway with one listener.

@@ -1,5 +1,5 @@
-use weida_bridge::access::auth::LoginError;
-use weida_bridge::config::AuthMethod::Password;
+use weida_engine::access::auth::LoginError;
+use weida_engine::config::AuthMethod::Password;
 use weida_login::CredentialConfig;
 use weida_login::passwd::{HashScheme, PasswordFile};
 

@@ -8,9 +8,9 @@ use data_encoding::BASE64URL_NOPAD as BASE64;
 use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
-use weida_bridge::access::auth::{ClientInfo, LoginError};
-use weida_bridge::config::AuthMethod::{Jwt, Password};
-use weida_bridge::config::Secret;
+use weida_engine::access::auth::{ClientInfo, LoginError};
+use weida_engine::config::AuthMethod::{Jwt, Password};
+use weida_engine::config::Secret;
 use weida_login::{CredentialConfig, JwtConfig};
 use weida_testkit::eventually;
 

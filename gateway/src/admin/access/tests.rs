@@ -1,5 +1,5 @@
 use crate::admin::tests::admin_config;
-use weida_bridge::config::Secret;
+use weida_engine::config::Secret;
 
 use super::*;
 

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::access::auth::ClientSelector;
+use weida_engine::access::auth::ClientSelector;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};

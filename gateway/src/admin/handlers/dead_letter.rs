@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::StoreError;
+use weida_engine::StoreError;
 
 use super::routes::find;
 use crate::admin::access::Caller;

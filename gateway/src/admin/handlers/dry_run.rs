@@ -9,8 +9,8 @@ use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::adapter::SourceCaps;
-use weida_bridge::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
+use weida_engine::adapter::SourceCaps;
+use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
 use weida_expr::{Pipeline, Step};
 
 use crate::admin::MAX_BODY;

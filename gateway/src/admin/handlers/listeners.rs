@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use serde::Serialize;
 use utoipa::ToSchema;
-use weida_bridge::metrics::{self, MetricsScope, label};
+use weida_engine::metrics::{self, MetricsScope, label};
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use utoipa::ToSchema;
-use weida_bridge::adapter::PeerConnection;
+use weida_engine::adapter::PeerConnection;
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::monitor::GatewayState;

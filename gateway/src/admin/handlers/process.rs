@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::config::Diagnostic;
-use weida_bridge::metrics::RouteState;
+use weida_engine::config::Diagnostic;
+use weida_engine::metrics::RouteState;
 
 use super::brokers::{BrokerInfo, broker_infos};
 use super::listeners::BoundView;
@@ -327,7 +327,7 @@ fn parse_duration(text: &str) -> Result<Duration, Problem> {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LogLevel {
-    /// A level or a per-target filter, for example `info,weida_bridge=debug`.
+    /// A level or a per-target filter, for example `info,weida_engine=debug`.
     filter: String,
     /// Time until the configured filter is restored. Default: `10m`. Maximum: one day.
     ttl: Option<String>,

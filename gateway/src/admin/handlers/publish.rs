@@ -11,9 +11,9 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::message::limits::MAX_CONTENT_TYPE_BYTES;
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{Envelope, Principal, SessionRef, Topic};
+use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{Envelope, Principal, SessionRef, Topic};
 
 use super::routes::find;
 use super::tap::explain_wait;

@@ -7,7 +7,7 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::json;
 use tracing::info;
-use weida_bridge::adapter::QueueInfo;
+use weida_engine::adapter::QueueInfo;
 
 use super::dead_letter::Done;
 use crate::admin::access::Caller;

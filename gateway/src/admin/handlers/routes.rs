@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_bridge::metrics::{LATENCY_BUCKETS, LatencyCounts};
+use weida_engine::metrics::{LATENCY_BUCKETS, LatencyCounts};
 
 use super::dry_run::{TestMessage, TestResult};
 use crate::admin::access::Caller;
@@ -160,7 +160,7 @@ impl RouteView {
         let histogram = route.engine().latency();
         let latency = |fraction| quantile(&histogram, fraction);
         let delivery = if route.engine().is_source_volatile() {
-            weida_bridge::DeliveryClass::AtMostOnce
+            weida_engine::DeliveryClass::AtMostOnce
         } else {
             route.config().route.delivery
         };

@@ -8,7 +8,7 @@ use axum::extract::State;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::adapter::AnyEnd;
+use weida_engine::adapter::AnyEnd;
 
 use crate::monitor::GatewayState;
 

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{
     Adapter, AnyAdapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec,
     EndContext, GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
-use weida_bridge::{TopicSyntax, WEIDA};
+use weida_engine::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
+use weida_engine::{TopicSyntax, WEIDA};
 
 pub(super) const SLASHES: TopicSyntax = TopicSyntax::new('/').single_level("+").multi_level("#");
 

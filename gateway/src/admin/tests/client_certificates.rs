@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use weida_bridge::config::ServerTlsConfig;
+use weida_engine::config::ServerTlsConfig;
 use weida_testkit::{TestCa, TestCert};
 
 use super::*;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_bridge::engine::{DeadLetter, RouteStore};
-use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
+use weida_engine::engine::{DeadLetter, RouteStore};
+use weida_engine::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
 
 use super::operators::token_file_with_three_roles;
 use super::*;

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_bridge::adapter::{PeerConnection, QueueControl, QueueInfo};
-use weida_bridge::engine::RouteStore as _;
-use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
+use weida_engine::adapter::{PeerConnection, QueueControl, QueueInfo};
+use weida_engine::engine::RouteStore as _;
+use weida_engine::metrics::RefusedOp;
+use weida_engine::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
 
 use super::operators::send_request;
 use super::*;

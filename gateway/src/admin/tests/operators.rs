@@ -4,8 +4,8 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use weida_bridge::Rejection;
-use weida_bridge::metrics::RefusedOp;
+use weida_engine::Rejection;
+use weida_engine::metrics::RefusedOp;
 
 use super::*;
 use crate::config::{AdminSocket, AuditDestination, AuditSettings};

@@ -1,7 +1,7 @@
 //! Prints the diagnostics of the configuration that `bridge` generates, naming the command-line
 //! flags instead of the configuration keys.
 
-use weida_bridge::config::{Diagnostic, Diagnostics, Severity};
+use weida_engine::config::{Diagnostic, Diagnostics, Severity};
 
 use super::Side;
 use crate::cli::draft::ConfigDraft;

@@ -2,7 +2,7 @@
 //! the routes and the cluster use.
 
 use futures_util::future::join_all;
-use weida_bridge::adapter::{AnySpec, ProbeResult, RoleKind};
+use weida_engine::adapter::{AnySpec, ProbeResult, RoleKind};
 
 use crate::cli::{Exit, run, terminal};
 use crate::config::Config;

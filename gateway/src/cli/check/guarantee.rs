@@ -1,8 +1,8 @@
 //! Formats the line that `check` prints for each route: its delivery guarantee and ordering.
 
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::engine::Ordering;
-use weida_bridge::{AckOn, DeliveryClass};
+use weida_engine::adapter::RouteSpec;
+use weida_engine::engine::Ordering;
+use weida_engine::{AckOn, DeliveryClass};
 
 use crate::config::RouteConfig;
 

@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::config::Bind;
+use weida_engine::config::Bind;
 
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};

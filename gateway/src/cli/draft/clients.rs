@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use weida_bridge::TopicSyntax;
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::adapter::setup::{ClientTarget, EndSetup, Field, shell_word};
+use weida_engine::TopicSyntax;
+use weida_engine::adapter::RouteSpec;
+use weida_engine::adapter::setup::{ClientTarget, EndSetup, Field, shell_word};
 
 use super::{Broker, ConfigDraft, Password, Route, RouteEndpoint};
 

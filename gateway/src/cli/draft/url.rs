@@ -3,9 +3,9 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use weida_bridge::adapter::AnyAdapter;
-use weida_bridge::adapter::setup::{BrokerSetup, UrlScheme};
-use weida_bridge::config::mask_urls;
+use weida_engine::adapter::AnyAdapter;
+use weida_engine::adapter::setup::{BrokerSetup, UrlScheme};
+use weida_engine::config::mask_urls;
 use zeroize::Zeroizing;
 
 /// A broker's URL without its login. It displays without the parts that may be secret.

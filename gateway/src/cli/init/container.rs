@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use weida_bridge::adapter::setup::shell_word;
+use weida_engine::adapter::setup::shell_word;
 
 use super::GeneratedConfig;
 use crate::cli::IMAGE_DATA_DIR;

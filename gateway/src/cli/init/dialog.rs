@@ -4,8 +4,8 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
-use weida_bridge::adapter::setup::{EndSetup, Selection};
-use weida_bridge::config::{Diagnostic, Diagnostics};
+use weida_engine::adapter::setup::{EndSetup, Selection};
+use weida_engine::config::{Diagnostic, Diagnostics};
 use zeroize::Zeroizing;
 
 use super::{Arguments, GeneratedConfig, detect, join, split_selector};

@@ -2,8 +2,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use weida_bridge::adapter::AnyAdapter;
-use weida_bridge::adapter::setup::{ListenerSetup, Selection, toml_string};
+use weida_engine::adapter::AnyAdapter;
+use weida_engine::adapter::setup::{ListenerSetup, Selection, toml_string};
 
 use super::{Arguments, GeneratedConfig, container};
 use crate::cli::draft::{Broker, BrokerUrl, Route, RouteEndpoint, toml_entry};

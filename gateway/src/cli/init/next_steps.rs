@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weida_bridge::adapter::setup::shell_word;
+use weida_engine::adapter::setup::shell_word;
 
 use super::container::NAME;
 use super::{GeneratedConfig, TOKEN_FILE};

@@ -1,4 +1,4 @@
-use weida_bridge::adapter::members::GatewayView;
+use weida_engine::adapter::members::GatewayView;
 use weida_testkit::eventually;
 
 use super::*;

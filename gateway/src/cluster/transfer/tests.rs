@@ -6,12 +6,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::cluster::testing::MemoryLog;
-use weida_bridge::store::KeyRange;
-use weida_bridge::{BoxFuture, GatewayId, StoreError};
 use weida_cluster::{
     ClusterError, ClusterStatus, Coordinator, LocalCopy, Ownership, PortProbe, Profile,
 };
+use weida_engine::cluster::testing::MemoryLog;
+use weida_engine::store::KeyRange;
+use weida_engine::{BoxFuture, GatewayId, StoreError};
 
 use super::*;
 use crate::cluster::testing;

@@ -1,8 +1,8 @@
 //! Warns about ACL rules that were written for a gateway that applied only the first matching rule.
 
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::config::Diagnostics;
-use weida_bridge::report;
+use weida_engine::access::acl::AclRule;
+use weida_engine::config::Diagnostics;
+use weida_engine::report;
 
 /// Reports each rule that a later rule for the same clients makes ineffective.
 pub(super) fn check(rules: &[AclRule], out: &mut Diagnostics) {

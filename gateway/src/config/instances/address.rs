@@ -1,9 +1,9 @@
 //! Reports addresses that are missing or in the wrong form, and suggests what to write.
 
-use weida_bridge::adapter::setup::UrlScheme;
-use weida_bridge::adapter::{AnyAdapter, RoleKind};
-use weida_bridge::config::{Diagnostics, Section, hints, nearest};
-use weida_bridge::report;
+use weida_engine::adapter::setup::UrlScheme;
+use weida_engine::adapter::{AnyAdapter, RoleKind};
+use weida_engine::config::{Diagnostics, Section, hints, nearest};
+use weida_engine::report;
 
 use super::protocol::usual_schemes;
 

@@ -1,10 +1,10 @@
 //! The checks of a listener that apply to every protocol: TLS, authentication and addresses.
 
 use serde_json::json;
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::AnyInstance;
-use weida_bridge::config::{AuthMethod, Bind, Diagnostics, ListenerConfig, Section};
-use weida_bridge::report;
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::AnyInstance;
+use weida_engine::config::{AuthMethod, Bind, Diagnostics, ListenerConfig, Section};
+use weida_engine::report;
 
 /// Checks the TLS files and authentication methods. `is_valid` is false after an earlier error.
 pub(super) fn check_listener(

@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
-use weida_bridge::adapter::setup::UrlScheme;
-use weida_bridge::adapter::{AnyAdapter, RoleKind};
-use weida_bridge::config::{Diagnostics, Location, Section, nearest};
-use weida_bridge::report;
+use weida_engine::adapter::setup::UrlScheme;
+use weida_engine::adapter::{AnyAdapter, RoleKind};
+use weida_engine::config::{Diagnostics, Location, Section, nearest};
+use weida_engine::report;
 
 const BUILD_HINT: &str = "a protocol that is not compiled in needs a build with its Cargo feature";
 

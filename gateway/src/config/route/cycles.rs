@@ -7,9 +7,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use weida_bridge::adapter::GraphNode;
-use weida_bridge::config::Diagnostics;
-use weida_bridge::{TopicSyntax, report};
+use weida_engine::adapter::GraphNode;
+use weida_engine::config::Diagnostics;
+use weida_engine::{TopicSyntax, report};
 
 use super::RouteConfig;
 use super::derive::replace_wildcards;
@@ -271,7 +271,7 @@ fn intersect(one: &[Level], other: &[Level]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::WEIDA;
+    use weida_engine::WEIDA;
 
     use super::*;
 

@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, RouteSpec, SourceCaps,
 };
-use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size};
-use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{
+use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
+use weida_engine::engine::{DeadLetterTarget, End, Ordering, Unroutable};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{
     Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report,
 };
 
@@ -282,7 +282,7 @@ impl<'a> RouteLoader<'a> {
                 retain: options.retain,
                 max_message_bytes,
                 timeout: draft.timeout(),
-                replies: weida_bridge::engine::route::ReplyPolicy::default(),
+                replies: weida_engine::engine::route::ReplyPolicy::default(),
                 losses: draft.losses(),
             },
             accepts_loss: draft.accepts_loss(),

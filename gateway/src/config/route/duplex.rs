@@ -1,9 +1,9 @@
 //! Adds the opposite direction to a route of a socket that both sends and receives.
 
-use weida_bridge::adapter::{AnyEnd, Exchange, RETURN_SUFFIX};
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::engine::End;
-use weida_bridge::report;
+use weida_engine::adapter::{AnyEnd, Exchange, RETURN_SUFFIX};
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::engine::End;
+use weida_engine::report;
 
 use super::derive::RouteLoader;
 use super::guarantee::RouteDraft;

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use weida_bridge::adapter::{AnyAdapter, AnyEnd, AnyInstance, RoleKind};
-use weida_bridge::config::{Diagnostics, Section, nearest};
-use weida_bridge::engine::End;
-use weida_bridge::report;
+use weida_engine::adapter::{AnyAdapter, AnyEnd, AnyInstance, RoleKind};
+use weida_engine::config::{Diagnostics, Section, nearest};
+use weida_engine::engine::End;
+use weida_engine::report;
 
 use super::{EndTarget, RouteScope};
 use crate::config::instances::all_tables_were_read;
@@ -189,7 +189,7 @@ fn report_unknown(
         None if known.is_empty() => add,
         None => format!("use one of `{}`, or {add}", known.join("`, `")),
     };
-    let name = weida_bridge::config::mask_urls(name);
+    let name = weida_engine::config::mask_urls(name);
     let message = format!("there is no {key} `{name}`");
     out.error("E030", section.value(key), message, help);
 }

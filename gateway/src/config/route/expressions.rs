@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use weida_bridge::config::{Diagnostics, Location, files};
-use weida_bridge::{HeaderNames, ResponseEvaluator, Template, report};
+use weida_engine::config::{Diagnostics, Location, files};
+use weida_engine::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
     Pipeline, Types,

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use weida_bridge::adapter::{AnyEnd, NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::engine::{Ordering, Overflow, Unroutable};
-use weida_bridge::{AckOn, DeliveryClass, Level, LossDescription, report};
+use weida_engine::adapter::{AnyEnd, NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::engine::{Ordering, Overflow, Unroutable};
+use weida_engine::{AckOn, DeliveryClass, Level, LossDescription, report};
 
 use super::{DeadLetterTo, RouteOptions};
 

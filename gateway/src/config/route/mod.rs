@@ -19,16 +19,16 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, NativeDeadLetters,
     RouteEnd, RouteSpec,
 };
-use weida_bridge::config::{Diagnostics, Section};
-use weida_bridge::engine::{
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::engine::{
     DedupSettings, Overflow, Rate, ReportSettings, RequestSettings, RouteSettings,
 };
-use weida_bridge::report;
-use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
+use weida_engine::report;
+use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
 pub use self::table::{

@@ -1,8 +1,8 @@
 //! Finds the routes whose messages a route with `otherwise` leaves to them.
 
 use serde_json::Value;
-use weida_bridge::config::Diagnostics;
-use weida_bridge::report;
+use weida_engine::config::Diagnostics;
+use weida_engine::report;
 
 use super::RouteConfig;
 

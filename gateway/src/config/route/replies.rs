@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use weida_bridge::adapter::{GraphNode, RoleKind};
-use weida_bridge::engine::route::{ReplyPolicy, WrittenNames};
+use weida_engine::adapter::{GraphNode, RoleKind};
+use weida_engine::engine::route::{ReplyPolicy, WrittenNames};
 
 use super::RouteConfig;
 

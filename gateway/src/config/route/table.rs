@@ -9,9 +9,9 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
-use weida_bridge::engine::{Ordering, Overflow, Unroutable};
-use weida_bridge::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
+use weida_engine::config::{Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
+use weida_engine::engine::{Ordering, Overflow, Unroutable};
+use weida_engine::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
 
 /// The optional keys of a route.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]

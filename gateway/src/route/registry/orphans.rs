@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use weida_bridge::adapter::source_state::SourceStates;
-use weida_bridge::{RouteId, StoreError};
+use weida_engine::adapter::source_state::SourceStates;
+use weida_engine::{RouteId, StoreError};
 
 use super::{EngineKey, RouteRegistry, RouteSet};
 use crate::route::{Orphan, OrphanError, OwnedState};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_bridge::StoreError;
-use weida_bridge::store::Batch;
+use weida_engine::StoreError;
+use weida_engine::store::Batch;
 
 use super::{RouteRegistry, RouteSet};
 use crate::config::{Config, RouteConfig};

@@ -24,8 +24,8 @@
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use weida_bridge::adapter::{LoopKind, RouteStats, Subscriptions};
-use weida_bridge::{
+use weida_engine::adapter::{LoopKind, RouteStats, Subscriptions};
+use weida_engine::{
     DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
     RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
@@ -462,8 +462,8 @@ fn mesh_feeders(
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
-    use weida_bridge::WEIDA;
-    use weida_bridge::adapter::{AnyAdapter, GraphNode};
+    use weida_engine::WEIDA;
+    use weida_engine::adapter::{AnyAdapter, GraphNode};
 
     use super::*;
     use crate::config::{ConfigInput, load_text};

@@ -6,8 +6,8 @@ use data_encoding::HEXLOWER;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_bridge::config::is_secret;
-use weida_bridge::{DropCause, Envelope, Headers, Outcome, ReservedNames, Route};
+use weida_engine::config::is_secret;
+use weida_engine::{DropCause, Envelope, Headers, Outcome, ReservedNames, Route};
 
 /// The number of payload bytes in a sample.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 4096;

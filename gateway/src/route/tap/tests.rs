@@ -5,8 +5,8 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
-use weida_bridge::engine::{RouteFilter, RouteSettings};
-use weida_bridge::{Engine, Refusal, SinkHandle, SourceHandle, Template, Topic, WEIDA};
+use weida_engine::engine::{RouteFilter, RouteSettings};
+use weida_engine::{Engine, Refusal, SinkHandle, SourceHandle, Template, Topic, WEIDA};
 
 use super::record::MAX_PAYLOAD_BYTES;
 use super::*;
@@ -21,7 +21,7 @@ impl RouteFilter for Filter {
     fn apply(
         &self,
         envelope: &mut Envelope,
-        _: Option<&weida_bridge::RouteId>,
+        _: Option<&weida_engine::RouteId>,
     ) -> Result<(), (Outcome, Reason)> {
         match envelope.topic.as_str() {
             "skip" => return Err((Outcome::Filtered, "excluded".into())),

@@ -1,7 +1,7 @@
 //! Tests of expressions on messages that are spooled, dead-lettered and replayed.
 
 use tokio::time::{Instant, timeout};
-use weida_bridge::{
+use weida_engine::{
     ConnectionState, DropCause, Envelope, Original, Outcome, REMOVED_FILTER, ReservedNames, Topic,
     WEIDA,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
-use weida_bridge::{ConnectionState, Envelope, Outcome, Topic, WEIDA};
+use weida_engine::{ConnectionState, Envelope, Outcome, Topic, WEIDA};
 
 use super::{SPILL, TestRoute, open_persistence};
 use crate::route::RouteShared;

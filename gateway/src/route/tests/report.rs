@@ -1,7 +1,7 @@
 //! Tests of routes that report by exception.
 
 use tokio::time::sleep;
-use weida_bridge::{AckAction, Outcome, Resent, Topic, WEIDA};
+use weida_engine::{AckAction, Outcome, Resent, Topic, WEIDA};
 
 use super::expressions::message;
 use super::{REJECTED, SECOND, SPILL, TestRoute};

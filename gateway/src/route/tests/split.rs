@@ -1,7 +1,7 @@
 //! Tests of routes that split messages.
 
 use tokio::time::timeout;
-use weida_bridge::{AckAction, ConnectionState, Delivery, DropCause, GatewayId, Outcome, Via};
+use weida_engine::{AckAction, ConnectionState, Delivery, DropCause, GatewayId, Outcome, Via};
 
 use super::expressions::message;
 use super::{REJECTED, SECOND, SPILL, TestRoute};

@@ -12,10 +12,10 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
-use weida_bridge::store::{
+use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats, Write,
 };
-use weida_bridge::{BoxFuture, Store, StoreError};
+use weida_engine::{BoxFuture, Store, StoreError};
 use weida_store::{Damage, DamageKind, FileSystem, Options, Reader, Writer};
 
 use super::writer::{Request, WriterConfig, WriterThread};

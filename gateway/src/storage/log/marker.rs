@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use tracing::error;
-use weida_bridge::metrics::MetricsScope;
+use weida_engine::metrics::MetricsScope;
 use weida_store::{Directory, FileSystem as _, is_store_file};
 
 use super::{Settings, StoreEngine, StoreMetrics};

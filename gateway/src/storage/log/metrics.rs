@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::StoreError;
-use weida_bridge::metrics::{self, Counter, Gauge, Histogram, MetricsScope};
-use weida_bridge::store::{Batch, Write};
+use weida_engine::StoreError;
+use weida_engine::metrics::{self, Counter, Gauge, Histogram, MetricsScope};
+use weida_engine::store::{Batch, Write};
 use weida_store::Usage;
 
 /// The values of the label `kind`.

@@ -1,4 +1,4 @@
-//! The persistent implementation of [`weida_bridge::Store`], on the log of `weida-store`.
+//! The persistent implementation of [`weida_engine::Store`], on the log of `weida-store`.
 //!
 //! ```text
 //! callers ──batch──> queue (bounded) ──group──> writer thread ──one write, one sync──> log
@@ -13,15 +13,15 @@
 //! | `marker` | Notices at startup that the store is gone |
 //! | `tools` | The operations of the `store` command |
 //!
-//! The engine `memory` is [`weida_bridge::MemoryStore`].
+//! The engine `memory` is [`weida_engine::MemoryStore`].
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{MemoryStore, Store, StoreError};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{MemoryStore, Store, StoreError};
 use weida_store::Directory;
 
 pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};

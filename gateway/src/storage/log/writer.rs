@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
-use weida_bridge::StoreError;
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::{Batch, Write};
+use weida_engine::StoreError;
+use weida_engine::metrics::MetricsScope;
+use weida_engine::store::{Batch, Write};
 use weida_store::Writer;
 
 use super::{Settings, StoreMetrics, SyncMode, free_bytes};

@@ -11,7 +11,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use prost::Message as _;
 use tokio::time::timeout;
-use weida_bridge::config::ClientTlsConfig;
+use weida_engine::config::ClientTlsConfig;
 use weida_net::UrlError;
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, read_body,

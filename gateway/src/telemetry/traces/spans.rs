@@ -10,7 +10,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Level, Outcome};
+use weida_engine::{DropCause, Level, Outcome};
 
 use super::{Hop, HopResult, SpanBatch};
 

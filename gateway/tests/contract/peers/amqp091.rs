@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, short_string, write};
 use crate::script::{Answer, Login, Script};

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, SaslCode, Section};
 use weida_amqp::amqp10::state::{Connection, ConnectionLimits, Event, LinkParams};
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, write};
 use crate::script::{Answer, Login, Script};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use data_encoding::BASE64;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, write};
 use crate::script::{Answer, Login, Script};

@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use krafka::__private::protocol::RecordBatch;
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, write};
 use crate::script::{Answer, Login, Script};

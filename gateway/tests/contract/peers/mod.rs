@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use crate::script::Script;
 

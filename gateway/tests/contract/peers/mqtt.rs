@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use bytes::BytesMut;
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 use weida_mqtt::codec::{
     Ack, Connack, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, Utf8Bytes, Version,
 };

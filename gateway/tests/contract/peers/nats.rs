@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Limits};
 
 use super::{Peer, Stream, close, listen, write};

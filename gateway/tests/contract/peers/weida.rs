@@ -9,7 +9,7 @@ use weida::{
     Acknowledgement, Binding, ClientTrust, Identity, IncomingTransfer, PeerIdentity, REFUSED_LEVEL,
     Runtime, RuntimeConfig, ServerTls, codes,
 };
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::Peer;
 use crate::script::{Answer, Script};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, short_string, write};
 use crate::script::{Answer, Login, Script};

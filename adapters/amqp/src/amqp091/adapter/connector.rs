@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::config::Count;
-use weida_bridge::{ComponentContext, RouteTableError, TaskScope};
+use weida_engine::config::Count;
+use weida_engine::{ComponentContext, RouteTableError, TaskScope};
 
 use crate::amqp091::client::managed::{ConnectionSnapshot, ManagedConnection};
 use crate::amqp091::config::Broker;

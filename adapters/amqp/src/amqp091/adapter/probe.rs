@@ -1,6 +1,6 @@
 //! Verifies the login and each route's queue or exchange, without changing anything.
 
-use weida_bridge::adapter::{ComponentError, ProbeResult};
+use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
 use crate::amqp091::client::topology::{BrokerObject, Topology};

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, info, warn};
-use weida_bridge::ConnectionState;
-use weida_bridge::adapter::status::{BrokerState, ConnectionStatus};
+use weida_engine::ConnectionState;
+use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 use weida_net::{BrokerUrl, Disconnect, keep_connected};
 
 use super::{Connection, ConnectionEvent, open};

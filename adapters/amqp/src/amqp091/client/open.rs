@@ -19,7 +19,7 @@ use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserIn
 use lapin::{ConnectionProperties, ErrorKind};
 use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
-use weida_bridge::config::{Count, Secret};
+use weida_engine::config::{Count, Secret};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
 
 use super::connection::{ClientError, Connection, map_error};

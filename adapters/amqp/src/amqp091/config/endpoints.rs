@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use weida_bridge::config::{Diagnostics, Section, list_help};
-use weida_bridge::{Route, report};
+use weida_engine::config::{Diagnostics, Section, list_help};
+use weida_engine::{Route, report};
 
 use super::{
     Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,

@@ -5,7 +5,7 @@ mod field_text;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
+use weida_engine::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
 
 use crate::amqp091::client::value::{DeliveryMode, is_short_string};
 use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};

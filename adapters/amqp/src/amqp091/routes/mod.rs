@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Backoff, ConnectionState};
+use weida_engine::{Backoff, ConnectionState};
 
 pub(crate) use self::reply_publisher::ReplyPublisher;
 pub(crate) use self::sink::ExchangePublisher;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
-use weida_bridge::Backoff;
+use weida_engine::Backoff;
 
 use crate::amqp091::{Channel, ClientError, ConnectionSnapshot, Properties, PublishResult};
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::task::{Context, Poll};
 
-use weida_bridge::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
+use weida_engine::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
 
 use super::headers::to_reply;
 use crate::amqp091::{
@@ -142,7 +142,7 @@ fn outcome(reply: ReceivedMessage, max_bytes: usize) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::DropCause;
+    use weida_engine::DropCause;
 
     use super::*;
 

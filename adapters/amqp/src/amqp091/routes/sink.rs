@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{ComponentContext, ConnectionState, MessageId, RouteTableError, SinkHandle};
+use weida_engine::{ComponentContext, ConnectionState, MessageId, RouteTableError, SinkHandle};
 
 use self::pacing::Pacing;
 use self::session::{PublishSession, SessionEnd};

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
-use weida_bridge::{
+use weida_engine::adapter::source_state::{SourceState, StateRecorder};
+use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, Topic,
 };

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use tracing::error;
-use weida_bridge::adapter::setup::BrokerSetup;
-use weida_bridge::adapter::{
+use weida_engine::adapter::setup::BrokerSetup;
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::engine::{DeadLetterTarget, Unroutable};
-use weida_bridge::{Adapter, ComponentContext, Level, LossDescription, report};
+use weida_engine::config::{BrokerConfig, Diagnostics, Section};
+use weida_engine::engine::{DeadLetterTarget, Unroutable};
+use weida_engine::{Adapter, ComponentContext, Level, LossDescription, report};
 
 use super::connector::{Connector, ConnectorConfig};
 use crate::amqp10::config::broker::{

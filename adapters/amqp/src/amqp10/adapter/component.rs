@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weida_bridge::Component;
-use weida_bridge::adapter::clients::ClientLoad;
-use weida_bridge::adapter::{
+use weida_engine::Component;
+use weida_engine::adapter::clients::ClientLoad;
+use weida_engine::adapter::{
     ClientSession, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
-use weida_bridge::config::Bind;
+use weida_engine::config::Bind;
 use weida_net::{PreparedTls, ServerTls};
 
 use super::listener::Amqp10Listener;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span};
-use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, TaskScope};
+use weida_engine::{ComponentContext, ConnectionState, RouteTableError, TaskScope};
 use weida_net::{Disconnect, keep_connected};
 
 use crate::amqp10::client::dialer::{Dialer, RouteEndpoint};

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use tracing::error;
-use weida_bridge::access::acl::{AclPattern, Pattern as _, StoredPublish};
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::{
+use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Task,
 };
-use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
-use weida_bridge::engine::{DeadLetterTarget, Unroutable};
-use weida_bridge::{Adapter, ComponentContext, Level, report};
+use weida_engine::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
+use weida_engine::engine::{DeadLetterTarget, Unroutable};
+use weida_engine::{Adapter, ComponentContext, Level, report};
 
 use super::component::ListenerHandle;
 use super::server::Server;

@@ -1,7 +1,7 @@
 //! Verifies the login and each route's address by attaching a link that carries no messages.
 
 use tokio::sync::watch;
-use weida_bridge::adapter::{ComponentError, ProbeResult};
+use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
 use crate::amqp10::client::{BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product};

@@ -9,11 +9,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_bridge::ComponentContext;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::access::auth::Admission;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::config::Limits;
+use weida_engine::ComponentContext;
+use weida_engine::access::acl::AclRule;
+use weida_engine::access::auth::Admission;
+use weida_engine::adapter::ComponentError;
+use weida_engine::config::Limits;
 use weida_net::ServerTls;
 
 use crate::amqp10::config::listener::{Config, DurableTerminus, strip_slash};
@@ -212,10 +212,10 @@ fn validate_durable_links(shared: &ListenerShared, termini: &TerminusRegistry) {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryRouteTable;
-    use weida_bridge::access::auth::testing::Users;
-    use weida_bridge::config::testing::section;
-    use weida_bridge::config::{AuthMethod, Diagnostics};
+    use weida_engine::MemoryRouteTable;
+    use weida_engine::access::auth::testing::Users;
+    use weida_engine::config::testing::section;
+    use weida_engine::config::{AuthMethod, Diagnostics};
 
     use super::*;
     use crate::amqp10::config::listener::ListenerSettings;

@@ -403,7 +403,7 @@ fn client_login(broker: &Broker, url: &BrokerUrl) -> ClientLogin {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::config::Secret;
+    use weida_engine::config::Secret;
 
     use super::*;
     use crate::URLS;

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
 
 use super::connection::{BrokerConnection, ClientError};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, HOUR, SECOND, Time};
-use weida_bridge::{DeliveryClass, HeaderNames, Route};
+use weida_engine::config::{Count, HOUR, SECOND, Time};
+use weida_engine::{DeliveryClass, HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::listener::Body;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::RouteSpec;
-use weida_bridge::config::{Count, HOUR, KIB, Limits, ListenerConfig, SECOND, Size, Time};
-use weida_bridge::message::names::syntax::{MQTT, NATS};
-use weida_bridge::{HeaderNames, Route};
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::RouteSpec;
+use weida_engine::config::{Count, HOUR, KIB, Limits, ListenerConfig, SECOND, Size, Time};
+use weida_engine::message::names::syntax::{MQTT, NATS};
+use weida_engine::{HeaderNames, Route};
 
 use crate::amqp10::termini::TerminusRegistry;
 

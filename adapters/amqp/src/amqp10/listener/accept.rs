@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info, info_span, warn};
-use weida_bridge::access::auth::Permit;
-use weida_bridge::metrics::RefusedCause;
+use weida_engine::access::auth::Permit;
+use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
 
 use super::connection::Driver;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weida_bridge::metrics::RefusedCause;
+use weida_engine::metrics::RefusedCause;
 
 use super::shared::ListenerShared;
 use crate::amqp10::codec::{

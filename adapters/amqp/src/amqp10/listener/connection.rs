@@ -18,10 +18,10 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::BoxFuture;
-use weida_bridge::access::auth::{self, Identity, Permit};
-use weida_bridge::config::AuthMethod;
-use weida_bridge::metrics::RefusedCause;
+use weida_engine::BoxFuture;
+use weida_engine::access::auth::{self, Identity, Permit};
+use weida_engine::config::AuthMethod;
+use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
 
 use self::admission::Interrupt;

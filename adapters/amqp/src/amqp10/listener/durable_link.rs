@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_bridge::{BoxFuture, StoreError};
+use weida_engine::{BoxFuture, StoreError};
 
 use crate::amqp10::codec::{DeliveryState, ErrorBody, Value};
 use crate::amqp10::routes::listener::{DeliveryResult, OutgoingAddress, UnsettledDelivery};

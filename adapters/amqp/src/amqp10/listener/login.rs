@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError};
-use weida_bridge::config::AuthMethod;
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError};
+use weida_engine::config::AuthMethod;
 
 use super::shared::ListenerShared;
 

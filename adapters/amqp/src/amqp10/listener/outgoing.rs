@@ -13,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
-use weida_bridge::adapter::clients::ClientLoad;
-use weida_bridge::{BoxFuture, Outcome};
+use weida_engine::adapter::clients::ClientLoad;
+use weida_engine::{BoxFuture, Outcome};
 
 use super::attach::AttachRejection;
 use super::durable_link::{

@@ -10,8 +10,8 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{BoxFuture, Principal};
+use weida_engine::metrics::RefusedCause;
+use weida_engine::{BoxFuture, Principal};
 
 use super::attach::{AttachRejection, AuthorizedLink};
 use super::durable_link::LocalUnsettled;

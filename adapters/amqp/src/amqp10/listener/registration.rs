@@ -6,8 +6,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use weida_bridge::SessionRef;
-use weida_bridge::adapter::clients::{
+use weida_engine::SessionRef;
+use weida_engine::adapter::clients::{
     Activity, Client, ClientLoad, ClientRegistration, ClientRegistry,
 };
 

@@ -1,11 +1,11 @@
 //! Limits the connections that hold a permission, in total and per principal. All other connections
-//! count against the budgets of the listener's [`Admission`](weida_bridge::access::auth::Admission).
+//! count against the budgets of the listener's [`Admission`](weida_engine::access::auth::Admission).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, watch};
-use weida_bridge::Principal;
+use weida_engine::Principal;
 
 use crate::amqp10::config::listener::ListenerSettings;
 

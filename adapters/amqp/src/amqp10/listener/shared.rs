@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::access::auth::{Admission, Identity};
-use weida_bridge::config::AuthMethod;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{ComponentContext, Rejection};
+use weida_engine::access::acl::AclRule;
+use weida_engine::access::auth::{Admission, Identity};
+use weida_engine::config::AuthMethod;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{ComponentContext, Rejection};
 
 use super::sessions::SessionLimiter;
 use crate::amqp10::Permissions;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::metrics::Counter;
-use weida_bridge::{
+use weida_engine::metrics::Counter;
+use weida_engine::{
     AckTag, DeliveryClass, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef,
     SourceHandle, Topic,
 };

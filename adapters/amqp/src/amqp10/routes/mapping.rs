@@ -12,7 +12,7 @@ mod value_text;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderNames, Headers, HeadersError,
     Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic,
 };

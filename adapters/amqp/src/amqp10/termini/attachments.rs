@@ -85,7 +85,7 @@ impl Drop for Attachment {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use weida_bridge::Principal;
+    use weida_engine::Principal;
 
     use super::*;
     use crate::amqp10::codec::Role;

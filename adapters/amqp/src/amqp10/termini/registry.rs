@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::store::KeyRange;
-use weida_bridge::{BoxFuture, Envelope, Principal, Store, StoreError};
+use weida_engine::store::KeyRange;
+use weida_engine::{BoxFuture, Envelope, Principal, Store, StoreError};
 
 use super::rows::{self, LinkKey, MessageRow, TerminusId, TerminusRow};
 use super::storage::{AddressKey, FlushResult, StoredRow, TerminusStore};

@@ -17,9 +17,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use weida_bridge::message::envelope::SessionRow;
-use weida_bridge::store::{KeyRange, key_hash, record};
-use weida_bridge::{
+use weida_engine::message::envelope::SessionRow;
+use weida_engine::store::{KeyRange, key_hash, record};
+use weida_engine::{
     Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
 };
 
@@ -284,8 +284,8 @@ fn millis(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::message::names::syntax::STORED;
-    use weida_bridge::{HeaderType, WEIDA};
+    use weida_engine::message::names::syntax::STORED;
+    use weida_engine::{HeaderType, WEIDA};
 
     use super::*;
 
@@ -336,7 +336,7 @@ mod tests {
     fn row_keeps_the_message_as_it_arrived() {
         let topic = Topic::new(STORED[1].1, "a/b.c");
         let mut before = Envelope::new(topic.clone(), "old".into(), Instant::now());
-        before.session = Some(Arc::new(weida_bridge::SessionRef {
+        before.session = Some(Arc::new(weida_engine::SessionRef {
             adapter: "mqtt",
             listener: "edge".into(),
             principal: Some(Principal::user("ann")),

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
-use weida_bridge::store::{Batch, Write};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{Batch, Write};
+use weida_engine::{Store, StoreError};
 
 use super::rows::TerminusId;
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::store::KeyRange;
-use weida_bridge::{Envelope, MemoryStore, Principal, Store, Topic};
+use weida_engine::store::KeyRange;
+use weida_engine::{Envelope, MemoryStore, Principal, Store, Topic};
 
 use super::registry::{LinkLease, OpenError, OpenRequest, StoredMessage, TerminusRegistry};
 use super::rows::{LinkKey, MessageRow, all_termini};

@@ -4,7 +4,7 @@
 //! of each series, and reports success. Adding the arrival time is what the server would have done
 //! if it had received each message directly.
 
-use weida_bridge::Envelope;
+use weida_engine::Envelope;
 
 /// The precision of a write endpoint of InfluxDB, in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn only_a_point_without_a_timestamp_gets_one() {
-        let topic = weida_bridge::Topic::new(&TOPICS, "t");
+        let topic = weida_engine::Topic::new(&TOPICS, "t");
         let mut envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());
         envelope.arrival = std::num::NonZeroU64::new(7_999);
         for (line, expected) in [

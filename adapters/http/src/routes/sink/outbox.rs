@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::Uri;
 use rustc_hash::FxHashSet;
 use tokio::time::Instant;
-use weida_bridge::{Delivery, DeliveryId};
+use weida_engine::{Delivery, DeliveryId};
 
 use crate::config::broker::BatchConfig;
 

@@ -8,7 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
-use weida_bridge::{
+use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
 

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use http::{StatusCode, Uri};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
-use weida_bridge::metrics::Gauge;
-use weida_bridge::{
+use weida_engine::metrics::Gauge;
+use weida_engine::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
     ResponseStatus, Untrusted,
 };

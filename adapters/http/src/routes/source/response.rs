@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use http_body_util::Full;
-use weida_bridge::{Ack, AckAction, DropCause, Outcome, Reply, RequestFailure};
+use weida_engine::{Ack, AckAction, DropCause, Outcome, Reply, RequestFailure};
 
 use crate::routes::headers;
 

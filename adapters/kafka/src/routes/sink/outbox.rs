@@ -8,8 +8,8 @@ use krafka::error::ErrorCode;
 use krafka::producer::murmur2;
 use krafka::{KrafkaError, Record};
 use tokio::time::Instant;
-use weida_bridge::metrics::Gauge;
-use weida_bridge::{
+use weida_engine::metrics::Gauge;
+use weida_engine::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Route,
 };
 use weida_net::{Disconnect, DisconnectKind};

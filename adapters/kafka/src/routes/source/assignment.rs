@@ -11,7 +11,7 @@ use krafka::{KrafkaError, TopicInfo};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::warn;
-use weida_bridge::{Ack, AckAction, DropCause};
+use weida_engine::{Ack, AckAction, DropCause};
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::fetcher::{Fetched, Fetcher};

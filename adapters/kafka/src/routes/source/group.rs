@@ -8,7 +8,7 @@ use krafka::admin::ListConsumerGroupOffsetsOptions;
 use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weida_bridge::SourceHandle;
+use weida_engine::SourceHandle;
 use weida_net::Disconnect;
 
 use super::Ends;

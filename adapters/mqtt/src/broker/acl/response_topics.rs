@@ -2,7 +2,7 @@
 
 use data_encoding::BASE32_NOPAD;
 use sha2::{Digest, Sha256};
-use weida_bridge::SessionKey;
+use weida_engine::SessionKey;
 
 use crate::codec::{TopicFilter, TopicName};
 
@@ -54,7 +54,7 @@ impl ResponseTopics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use weida_bridge::Principal;
+    use weida_engine::Principal;
 
     fn response_topics(principal: Principal, id: &str) -> ResponseTopics {
         ResponseTopics::for_session(&SessionKey::new("g", principal, id))

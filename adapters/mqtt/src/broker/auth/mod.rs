@@ -1,4 +1,4 @@
-//! Chooses the authentication method for a CONNECT. `weida_bridge::access::auth` checks the credentials.
+//! Chooses the authentication method for a CONNECT. `weida_engine::access::auth` checks the credentials.
 //!
 //! A listener's methods are tried in the configured order, and a failed method never falls back to
 //! a weaker one. The resulting [`Identity`] is not a weida peer identity.
@@ -9,8 +9,8 @@ pub(crate) mod scram;
 
 use std::sync::Arc;
 
-use weida_bridge::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
-use weida_bridge::{Principal, SessionRef};
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
+use weida_engine::{Principal, SessionRef};
 
 pub(crate) use client_addr::ClientAddr;
 pub(crate) use weida_net::ClientCertificate;

@@ -4,9 +4,9 @@
 
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
-pub(crate) use weida_bridge::access::auth::scram::Verifier;
-use weida_bridge::access::auth::scram::{Key, sign};
-use weida_bridge::access::auth::{ClientInfo, Identity, LoginError, Security};
+pub(crate) use weida_engine::access::auth::scram::Verifier;
+use weida_engine::access::auth::scram::{Key, sign};
+use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Security};
 
 use crate::config::Listener;
 
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn stored_verifier_round_trips() {
-        let line = weida_bridge::access::auth::scram::hash("pencil").unwrap();
+        let line = weida_engine::access::auth::scram::hash("pencil").unwrap();
         let verifier = Verifier::parse(&line).unwrap();
         assert!(verifier.matches(b"pencil") && !verifier.matches(b"pencils"));
         assert!(Verifier::parse(&line.replace("i=15000", "i=1")).is_none());

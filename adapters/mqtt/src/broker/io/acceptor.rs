@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tracing::warn;
-use weida_bridge::adapter::InheritedSocket;
+use weida_engine::adapter::InheritedSocket;
 use weida_net::configure_socket;
 
 use super::stream::Stream;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use tokio::sync::Semaphore;
-use weida_bridge::access::auth::{Admission, ClientInfo, Identity};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{ComponentContext, Principal, SessionKey, SessionRef};
+use weida_engine::access::auth::{Admission, ClientInfo, Identity};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::{ComponentContext, Principal, SessionKey, SessionRef};
 use weida_net::ServerTls;
 
 use super::handler::PublishHandlerFactory;

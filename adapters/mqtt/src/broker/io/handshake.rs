@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug};
-use weida_bridge::access::auth::{AdmitError, Permit};
+use weida_engine::access::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, info_span, warn};
-use weida_bridge::adapter::{ComponentError, InheritedSocket};
+use weida_engine::adapter::{ComponentError, InheritedSocket};
 
 use super::acceptor::Acceptor;
 use super::handler::PublishHandlerFactory;

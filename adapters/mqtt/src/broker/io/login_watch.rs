@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::info;
-use weida_bridge::BoxFuture;
-use weida_bridge::access::auth::{Permit, Registration, Revocation};
+use weida_engine::BoxFuture;
+use weida_engine::access::auth::{Permit, Registration, Revocation};
 use weida_net::CertificateRejected;
 
 use super::context::ServerContext;

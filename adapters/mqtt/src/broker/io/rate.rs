@@ -1,7 +1,7 @@
 //! Enforces the publish rate of an ACL rule. A client that exceeds it is paused or disconnected.
 
 use tokio::time::Instant;
-use weida_bridge::access::acl::{OnExceed, PublishRate};
+use weida_engine::access::acl::{OnExceed, PublishRate};
 
 use super::token_bucket::TokenBucket;
 
@@ -70,7 +70,7 @@ mod tests {
     async fn exceeding_the_rate_pauses_reading() {
         let now = Instant::now();
         let rate = PublishRate {
-            messages_per_second: Some(weida_bridge::config::Count::new(10)),
+            messages_per_second: Some(weida_engine::config::Count::new(10)),
             ..PublishRate::default()
         };
         let mut limiter = RateLimiter::new(Some(rate), now);

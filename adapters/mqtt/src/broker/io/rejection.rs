@@ -4,9 +4,9 @@ use std::fmt;
 
 use data_encoding::HEXLOWER;
 use tracing::info;
-use weida_bridge::access::auth::{AdmitError, LoginError, Revocation};
-use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{Rejection, Untrusted};
+use weida_engine::access::auth::{AdmitError, LoginError, Revocation};
+use weida_engine::metrics::RefusedOp;
+use weida_engine::{Rejection, Untrusted};
 
 use super::context::ServerContext;
 use crate::broker::auth::{ClientAddr, ClientCertificate};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::access::auth::Identity;
+use weida_engine::access::auth::Identity;
 
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;

@@ -10,7 +10,7 @@ use tungstenite::handshake::machine::TryParse;
 use tungstenite::handshake::server::{Request, create_response, write_response};
 use tungstenite::http::header::{HOST, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{HeaderValue, StatusCode};
-use weida_bridge::Untrusted;
+use weida_engine::Untrusted;
 use weida_net::WebSocket;
 
 use super::close::close;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use tracing::info;
-use weida_bridge::Untrusted;
-use weida_bridge::access::auth::Revocation;
+use weida_engine::Untrusted;
+use weida_engine::access::auth::Revocation;
 use weida_net::CertificateRejected;
 
 use super::context::ServerContext;

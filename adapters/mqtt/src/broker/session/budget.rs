@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_bridge::adapter::pressure::{Pressure, PressureLevel};
+use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 
 use crate::broker::quota::Quota;
 use crate::broker::router::Message;

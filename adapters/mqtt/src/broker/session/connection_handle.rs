@@ -7,9 +7,9 @@ use arc_swap::{ArcSwap, Guard};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use tracing::{Span, info_span};
-use weida_bridge::SessionRef;
-use weida_bridge::access::auth::Identity;
-use weida_bridge::adapter::clients::Activity;
+use weida_engine::SessionRef;
+use weida_engine::access::auth::Identity;
+use weida_engine::adapter::clients::Activity;
 use weida_net::TlsClient;
 
 use super::{Session, SessionRecord, WillPublisher};

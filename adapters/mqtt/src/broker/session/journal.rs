@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::MessageCopy;
 use crate::broker::auth::ClientLogin;

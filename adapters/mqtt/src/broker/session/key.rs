@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 
-use weida_bridge::{Principal, SessionKey};
+use weida_engine::{Principal, SessionKey};
 
 use crate::config::ClientIdScope;
 

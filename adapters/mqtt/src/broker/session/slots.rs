@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use weida_bridge::Principal;
+use weida_engine::Principal;
 
 use crate::broker::quota::Quota;
 

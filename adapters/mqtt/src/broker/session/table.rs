@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::adapter::ClientSession;
+use weida_engine::adapter::ClientSession;
 
 use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
-use weida_bridge::SessionKey;
+use weida_engine::SessionKey;
 
 use super::connection_handle::ConnectionInfo;
 use super::table::{EndedSession, OfflineDeadlines, SessionEntry, SessionState};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weida_bridge::access::auth::Identity;
-use weida_bridge::{Principal, SessionKey, SessionRef};
+use weida_engine::access::auth::Identity;
+use weida_engine::{Principal, SessionKey, SessionRef};
 
 use super::*;
 use crate::broker::auth::ClientAddr;

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
-use weida_bridge::adapter::ClientSession;
-use weida_bridge::adapter::clients::ClientLoad;
+use weida_engine::adapter::ClientSession;
+use weida_engine::adapter::clients::ClientLoad;
 
 use super::{ConnectionHandle, Session};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use weida_bridge::store::StoreClock;
-use weida_bridge::store::{Batch, Write};
+use weida_engine::store::StoreClock;
+use weida_engine::store::{Batch, Write};
 
 use super::changes::{Change, Changes, OnDisk, QueuedCopy};
 use super::keys;

@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use weida_bridge::store::key_hash;
+use weida_engine::store::key_hash;
 
 use super::keys::{self, QueueId, StoredKey};
 use super::load::StoredSession;

@@ -13,8 +13,8 @@
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use weida_bridge::SessionKey;
-use weida_bridge::store::{KeyRange, key_hash};
+use weida_engine::SessionKey;
+use weida_engine::store::{KeyRange, key_hash};
 
 use crate::codec::PacketId;
 

@@ -13,8 +13,8 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use weida_bridge::adapter::ComponentError;
-use weida_bridge::{ComponentContext, StoreError};
+use weida_engine::adapter::ComponentError;
+use weida_engine::{ComponentContext, StoreError};
 
 use super::batch::BodyRefCounts;
 use super::brokers::{StoredBroker, broker_of};

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::store::StoreClock;
-use weida_bridge::store::{Batch, KeyRange, Write, key_hash};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::StoreClock;
+use weida_engine::store::{Batch, KeyRange, Write, key_hash};
+use weida_engine::{Store, StoreError};
 
 use super::batch::BodyRefCounts;
 use super::brokers::broker_of;

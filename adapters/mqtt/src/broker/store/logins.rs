@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use weida_bridge::Principal;
-use weida_bridge::access::auth::Identity;
+use weida_engine::Principal;
+use weida_engine::access::auth::Identity;
 
 use super::rows::PublisherRow;
 use crate::broker::auth::ClientLogin;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use weida_bridge::store::KeyRange;
-use weida_bridge::store::StoreClock;
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::KeyRange;
+use weida_engine::store::StoreClock;
+use weida_engine::{Store, StoreError};
 
 use super::keys::{self, QueueId};
 use super::rows::{MessageRow, QueueBody, QueueRow, decode_row};

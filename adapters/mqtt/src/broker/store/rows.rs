@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weida_bridge::StoreError;
-use weida_bridge::store::record;
-use weida_bridge::store::{ClockReading, Uptime};
+use weida_engine::StoreError;
+use weida_engine::store::record;
+use weida_engine::store::{ClockReading, Uptime};
 
 use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,

@@ -20,10 +20,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::Batch;
-use weida_bridge::store::StoreClock;
-use weida_bridge::{Store, StoreError};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::store::Batch;
+use weida_engine::store::StoreClock;
+use weida_engine::{Store, StoreError};
 
 use super::batch::{BodyRefCounts, RowBatch};
 use super::changes::{BatchFilter, Changes, PendingChanges, Tokens};

@@ -5,7 +5,7 @@ use std::task::Context;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, warn};
-use weida_bridge::{AckTag, Via};
+use weida_engine::{AckTag, Via};
 
 use super::{BrokerDriver, CloseReason};
 use crate::broker::session::JournalToken;

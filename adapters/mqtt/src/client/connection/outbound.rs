@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{info, warn};
-use weida_bridge::{ConnectionState, DropCause, Outcome, Reason, Refusal};
+use weida_engine::{ConnectionState, DropCause, Outcome, Reason, Refusal};
 
 use super::{BATCH_BYTES, BrokerDriver, CloseReason};
 use crate::broker::router::seconds_left;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::Via;
+use weida_engine::Via;
 
 use super::{BrokerDriver, CloseReason};
 use crate::client::retained::SetMembership;

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::warn;
-use weida_bridge::adapter::{Retirement, RetirementProgress};
+use weida_engine::adapter::{Retirement, RetirementProgress};
 
 use super::{BrokerDriver, CloseReason, DRAINED_AFTER};
 use crate::codec::{ClientId, Packet, ReasonCode, TopicFilter};

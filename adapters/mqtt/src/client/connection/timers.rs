@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::{ConnectionState, Reason};
+use weida_engine::{ConnectionState, Reason};
 
 use super::{BrokerDriver, CloseReason};
 use crate::client::session::ClientSession;
 use crate::codec::{Packet, ReasonCode};
 use crate::state::HeartbeatAction;
-use weida_bridge::adapter::status::BrokerState;
+use weida_engine::adapter::status::BrokerState;
 use weida_net::DisconnectKind;
 
 /// Delay before reconnecting to get a message redelivered that no route accepted.

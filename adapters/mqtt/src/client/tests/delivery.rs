@@ -1,8 +1,8 @@
 //! Tests of the guarantees in `docs/delivery.md`, with routes that retry, spool and dead-letter.
 
-use weida_bridge::adapter::memory::IngressProbe;
-use weida_bridge::engine::DeadLetterTarget;
-use weida_bridge::{DropCause, Outcome, SinkHandle};
+use weida_engine::adapter::memory::IngressProbe;
+use weida_engine::engine::DeadLetterTarget;
+use weida_engine::{DropCause, Outcome, SinkHandle};
 
 use super::peer::id;
 use super::*;

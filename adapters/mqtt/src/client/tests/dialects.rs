@@ -1,7 +1,7 @@
 //! Tests of Mosquitto's bridge protocol, MQTT 3.1 and the limits of cloud brokers.
 
-use weida_bridge::Refusal;
-use weida_bridge::config::Size;
+use weida_engine::Refusal;
+use weida_engine::config::Size;
 
 use super::*;
 use crate::codec::{Connect, Packet, ReasonCode, Version};

@@ -1,6 +1,6 @@
 //! Routes with several filters, at a broker that sends one copy per matching subscription.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::peer::id;
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weida_bridge::DropCause;
+use weida_engine::DropCause;
 
 use super::super::assignment::SessionAssignment;
 use super::peer::id;

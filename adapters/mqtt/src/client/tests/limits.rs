@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::peer::id;
 use super::*;

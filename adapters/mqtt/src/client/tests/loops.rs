@@ -1,6 +1,6 @@
 //! Tests of loop prevention and retained message deduplication.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::*;
 use crate::codec::{Packet, QoS, UserProperties, Utf8Bytes};

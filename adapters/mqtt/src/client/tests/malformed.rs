@@ -1,6 +1,6 @@
 //! Tests of packets from the broker that break the protocol's rules.
 
-use weida_bridge::DropCause;
+use weida_engine::DropCause;
 
 use super::peer::id;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests of reconnects: resending, backoff, keep-alive, stalls and takeovers.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::*;
 use crate::codec::{Ack, Disconnect, Packet, QoS, ReasonCode};
@@ -380,7 +380,7 @@ async fn puback_code_that_the_standard_does_not_list_keeps_the_connection() {
 async fn denial_is_uncertain_once_the_broker_denies_a_topic_that_it_accepted() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut peer = fixture.accept_connection(false).await;
-    let denied = Outcome::Dropped(weida_bridge::DropCause::NotAuthorized);
+    let denied = Outcome::Dropped(weida_engine::DropCause::NotAuthorized);
     for (topic, code, expected) in [
         ("a", ReasonCode::Success, Outcome::Receipt),
         ("new", ReasonCode::NotAuthorized, denied.clone()),

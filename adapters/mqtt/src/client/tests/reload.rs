@@ -1,6 +1,6 @@
 //! Reloads of a running client.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::peer::id;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests of request/reply through a broker, in both directions.
 
-use weida_bridge::{DropCause, Outcome, Refusal, Reply};
+use weida_engine::{DropCause, Outcome, Refusal, Reply};
 
 use super::peer::id;
 use super::*;

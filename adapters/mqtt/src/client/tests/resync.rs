@@ -1,7 +1,7 @@
 //! Tests of the resynchronization of retained messages.
 
 use futures_util::FutureExt as _;
-use weida_bridge::{Resent, SinkHandle};
+use weida_engine::{Resent, SinkHandle};
 
 use super::*;
 use crate::codec::{Packet, Publish, QoS, RetainHandling};

@@ -1,6 +1,6 @@
 //! The end of a gateway's subscriptions.
 
-use weida_bridge::adapter::Retirement;
+use weida_engine::adapter::Retirement;
 
 use super::*;
 use crate::codec::{AckProperties, Packet, QoS, ReasonCode, Unsuback, Unsubscribe};

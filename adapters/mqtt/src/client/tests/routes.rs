@@ -1,6 +1,6 @@
 //! Tests of message flow and acknowledgements in both directions.
 
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Refusal};
 
 use super::peer::id;
 use super::*;

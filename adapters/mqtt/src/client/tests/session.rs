@@ -1,6 +1,6 @@
 //! Tests of version negotiation, client IDs, sessions, subscriptions and availability messages.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::super::dial::Tcp;
 use super::*;

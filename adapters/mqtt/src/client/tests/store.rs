@@ -1,6 +1,6 @@
 //! Tests of session recovery from the store after a crash.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::peer::id;
 use super::*;
@@ -13,7 +13,7 @@ fn store() -> Arc<MemoryStore> {
 /// Returns the table of each remaining row as its one-letter key prefix (`F` for a filter, `Q` for
 /// a queued message). Session and metadata rows are left out.
 async fn rows(store: &MemoryStore) -> String {
-    let rows = store.scan(weida_bridge::store::KeyRange::all(), 100).await;
+    let rows = store.scan(weida_engine::store::KeyRange::all(), 100).await;
     let tables = rows.unwrap().into_iter();
     let tables = tables.map(|(key, _)| char::from(key[0]));
     tables.filter(|table| !"CSM".contains(*table)).collect()

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use weida_bridge::adapter::import::{ImportError, Note, Origin, Table};
+use weida_engine::adapter::import::{ImportError, Note, Origin, Table};
 
 use crate::import::acl::Login;
 use crate::import::conf::{MosquittoConf, Scope};

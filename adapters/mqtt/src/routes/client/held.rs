@@ -1,5 +1,5 @@
 //! The retained values that a broker is known to have, so that a resent value is published only
-//! where it is needed. See [`weida_bridge::message::resync`].
+//! where it is needed. See [`weida_engine::message::resync`].
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-use weida_bridge::store::{key_hash, record};
-use weida_bridge::{Store, StoreError};
+use weida_engine::store::{key_hash, record};
+use weida_engine::{Store, StoreError};
 
 use crate::codec::Publish;
 

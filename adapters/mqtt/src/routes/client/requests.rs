@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{Completer, DeliveryId, GatewayId, Outcome};
+use weida_engine::{Completer, DeliveryId, GatewayId, Outcome};
 
 use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
 use crate::routes::headers::to_reply;

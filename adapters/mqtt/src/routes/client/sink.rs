@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
     Reason, Refusal, Reply, Resent, RouteId, SinkHandle, Via,
 };

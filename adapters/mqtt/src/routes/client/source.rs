@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
     REMOVED_FILTER, Reason, Resent, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted,
     Via,

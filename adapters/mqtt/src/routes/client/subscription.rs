@@ -1,6 +1,6 @@
 //! The subscriptions that the sources at an external broker need.
 
-use weida_bridge::store::key_hash;
+use weida_engine::store::key_hash;
 
 use crate::codec::{QoS, SubscriptionId, TopicFilter};
 

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
-use weida_bridge::{Envelope, Principal, Topic};
+use weida_engine::{Envelope, Principal, Topic};
 
 use super::source::RouteSource;
 use crate::broker::io::ClientEvent;

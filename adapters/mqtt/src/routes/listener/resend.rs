@@ -1,5 +1,5 @@
 //! Sends a listener's retained messages through a route again when the route's sink asks for them.
-//! See [`weida_bridge::message::resync`].
+//! See [`weida_engine::message::resync`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida_bridge::{
+use weida_engine::{
     Ack, AckAction, DropCause, Envelope, HeadersError, Resent, ResyncRequests, RetainPolicy,
     RouteId, SourceHandle, Topic,
 };

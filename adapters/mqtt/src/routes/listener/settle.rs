@@ -1,6 +1,6 @@
 //! Maps a route's acknowledgement to the reason code for an MQTT publisher.
 
-use weida_bridge::{Ack, AckAction, DropCause, Outcome, Refusal};
+use weida_engine::{Ack, AckAction, DropCause, Outcome, Refusal};
 
 use crate::broker::io::{PublishRejection, PublishVerdict};
 use crate::codec::ReasonCode;

@@ -27,7 +27,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{
+use weida_engine::{
     AckOn, BoxFuture, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Envelope,
     Level, MessageId, Outcome, Reason, Reply, Resent, SinkHandle, Untrusted,
 };

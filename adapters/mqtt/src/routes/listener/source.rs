@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
-use weida_bridge::adapter::RouteStats;
-use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
+use weida_engine::adapter::RouteStats;
+use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
 use self::route_input::{ClientMessage, RouteInput};
 use super::events;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, KeyRange, StoreStats, Write};
-use weida_bridge::{BoxFuture, CommitToken, MemoryStore, Store, StoreError};
+use weida_engine::store::{Batch, KeyRange, StoreStats, Write};
+use weida_engine::{BoxFuture, CommitToken, MemoryStore, Store, StoreError};
 
 /// Storage shared by successive runs of a test server.
 #[derive(Debug, Clone)]
@@ -100,7 +100,7 @@ impl Store for DiskHandle {
         Box::pin(async move { self.store_unless_failed()?.stats().await })
     }
 
-    fn space(&self) -> Option<weida_bridge::store::StoreSpace> {
+    fn space(&self) -> Option<weida_engine::store::StoreSpace> {
         self.disk.space()
     }
 

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::access::auth::Security;
-use weida_bridge::access::auth::testing::Users;
-use weida_bridge::adapter::Process;
-use weida_bridge::{
+use weida_engine::access::auth::Security;
+use weida_engine::access::auth::testing::Users;
+use weida_engine::adapter::Process;
+use weida_engine::{
     AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,
 };

@@ -8,10 +8,10 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 use tracing::{info, warn};
-use weida_bridge::GatewayId;
-use weida_bridge::adapter::RouteEndSpec;
-use weida_bridge::adapter::source_state::{SourceState, default_name};
-use weida_bridge::engine::Ordering;
+use weida_engine::GatewayId;
+use weida_engine::adapter::RouteEndSpec;
+use weida_engine::adapter::source_state::{SourceState, default_name};
+use weida_engine::engine::Ordering;
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi, code};
@@ -606,7 +606,7 @@ pub(crate) async fn create_watch_consumer(
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::config::Time;
+    use weida_engine::config::Time;
 
     use super::*;
 

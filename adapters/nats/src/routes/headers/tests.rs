@@ -1,7 +1,7 @@
 //! Tests of the header conversion.
 
 use bytes::Bytes;
-use weida_bridge::{MessageId, Topic};
+use weida_engine::{MessageId, Topic};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Builds the subject and headers of a message.
 
 use sha2::{Digest, Sha256};
-use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
+use weida_engine::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
 use super::SinkSettings;
 use crate::codec::{HeaderList, Subject};
@@ -179,7 +179,7 @@ fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32]
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
-    use weida_bridge::{HeaderNames, MessageId, Template};
+    use weida_engine::{HeaderNames, MessageId, Template};
 
     use super::*;
     use crate::NATS;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tokio::time::Instant;
-use weida_bridge::{Delivery, DeliveryId, Envelope, Outcome, Resent};
+use weida_engine::{Delivery, DeliveryId, Envelope, Outcome, Resent};
 
 use super::outbox::Outbox;
 use crate::client::{Connection, StoredMessage, parse_response};

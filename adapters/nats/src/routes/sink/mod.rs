@@ -20,9 +20,9 @@ mod publisher;
 mod requester;
 mod stream;
 
-use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
-use weida_bridge::engine::{Ordering, Unroutable};
-use weida_bridge::{HeaderNames, Route, RouteTableError};
+use weida_engine::adapter::{ComponentContext, RouteEndSpec};
+use weida_engine::engine::{Ordering, Unroutable};
+use weida_engine::{HeaderNames, Route, RouteTableError};
 
 use self::publisher::Publisher;
 use self::requester::Requester;

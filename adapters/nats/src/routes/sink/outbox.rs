@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use weida_bridge::{
+use weida_engine::{
     AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Refusal, Reply,
     SinkHandle,
 };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
-use weida_bridge::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
+use weida_engine::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
 use weida_net::Disconnect;
 
 use super::SinkSettings;

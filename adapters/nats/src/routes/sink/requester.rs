@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
-use weida_bridge::{ConnectionState, Delivery, DropCause, Outcome, Refusal, SinkHandle};
+use weida_engine::{ConnectionState, Delivery, DropCause, Outcome, Refusal, SinkHandle};
 use weida_net::Disconnect;
 
 use self::pending::{Expected, PendingRequests};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Refusal};
 use weida_net::Disconnect;
 
 use super::bucket::BucketMonitor;

@@ -12,8 +12,8 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use weida_bridge::adapter::source_state::StateRecorder;
-use weida_bridge::{
+use weida_engine::adapter::source_state::StateRecorder;
+use weida_engine::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{AckTag, DropCause, Envelope, Headers, Route, SessionRef, SourceHandle, Topic};
+use weida_engine::{AckTag, DropCause, Envelope, Headers, Route, SessionRef, SourceHandle, Topic};
 
 use crate::client::{Broker, IncomingMessage};
 use crate::codec::{HeaderBlock, HeaderError, HeaderList, MessageRef, QueueGroup};

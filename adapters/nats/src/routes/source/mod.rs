@@ -14,9 +14,9 @@ mod fetcher;
 mod subscribe;
 mod watch;
 
-use weida_bridge::RouteTableError;
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder, row_key};
-use weida_bridge::adapter::{ComponentContext, Retirement, RouteEndSpec};
+use weida_engine::RouteTableError;
+use weida_engine::adapter::source_state::{SourceState, StateRecorder, row_key};
+use weida_engine::adapter::{ComponentContext, Retirement, RouteEndSpec};
 
 use self::consume::StreamSource;
 use self::convert::Converter;

@@ -14,8 +14,8 @@ use futures_util::stream::{BoxStream, SelectAll, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::RouteEndSpec;
-use weida_bridge::{
+use weida_engine::adapter::RouteEndSpec;
+use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, Untrusted,
 };
 use weida_net::{Disconnect, DisconnectKind};

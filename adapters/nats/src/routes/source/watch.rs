@@ -17,7 +17,7 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info};
-use weida_bridge::{
+use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Resent, ResyncRequests, SourceHandle, Topic,
 };
 use weida_net::{Disconnect, DisconnectKind};

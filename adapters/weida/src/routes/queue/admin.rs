@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use weida_bridge::adapter::{QueueControl, QueueInfo, QueueKind};
-use weida_bridge::metrics::{FloatGauge, Gauge, MetricsScope};
 use weida_broker::QueueStats;
+use weida_engine::adapter::{QueueControl, QueueInfo, QueueKind};
+use weida_engine::metrics::{FloatGauge, Gauge, MetricsScope};
 
 use super::{Queue, QueueLease};
 use crate::metrics::{self, MirroredCounter};

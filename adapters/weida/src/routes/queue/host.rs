@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 
 use tokio_util::sync::CancellationToken;
 use weida::{Acceptor, IncomingTransfer, PeerIdentity, codes};
-use weida_bridge::{Ack, Envelope, SourceHandle};
 use weida_broker::{Host, Inlet, InletResult, ReadError};
+use weida_engine::{Ack, Envelope, SourceHandle};
 
 use crate::errors::NOT_AUTHORIZED;
 use crate::listener::Listener;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::engine::Unroutable;
-use weida_bridge::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
-use weida_bridge::{
+use weida_broker::{OfferError, PendingCommits, QueueKind};
+use weida_engine::engine::Unroutable;
+use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
+use weida_engine::{
     Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
-use weida_broker::{OfferError, PendingCommits, QueueKind};
 
 use super::{Queue, QueueLease};
 use crate::errors::SendFailure;

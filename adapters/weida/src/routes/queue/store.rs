@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use weida_bridge::adapter::QueueStorage;
-use weida_bridge::engine::{DeadLetterTarget, Rows, StoreUnavailable};
-use weida_bridge::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
-use weida_bridge::store::{Batch, record};
-use weida_bridge::{Ack, DropCause, Envelope, Original, Outcome};
 use weida_broker::{
     DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
 };
+use weida_engine::adapter::QueueStorage;
+use weida_engine::engine::{DeadLetterTarget, Rows, StoreUnavailable};
+use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
+use weida_engine::store::{Batch, record};
+use weida_engine::{Ack, DropCause, Envelope, Original, Outcome};
 
 use crate::errors::SendFailure;
 use crate::routes::headers::gateway_required_failure;

@@ -19,11 +19,11 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
-use weida_bridge::{
-    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
-};
 use weida_broker::Sequence;
 use weida_broker::transfer::write_payload;
+use weida_engine::{
+    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
+};
 
 use super::BATCH;
 use crate::client::LinkState;

@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason};
-use weida_bridge::{
+use weida_broker::transfer::write_payload;
+use weida_engine::{
     Completer, ConnectionState, Delivery, DropCause, Envelope, Level, Outcome, Refusal, Reply,
     ReplyQueues, SinkHandle,
 };
-use weida_broker::transfer::write_payload;
 
 use super::BATCH;
 use crate::client::LinkState;

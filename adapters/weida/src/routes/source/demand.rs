@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, warn};
 use weida::{PeerEvent, Subscriber};
-use weida_bridge::adapter::Upstream;
-use weida_bridge::{Refusal, RouteId};
 use weida_core::{Filter, LossCause};
+use weida_engine::adapter::Upstream;
+use weida_engine::{Refusal, RouteId};
 
 /// Maximum number of filters that a publisher accepts on one connection by default.
 pub(crate) const MAX_FILTERS: usize = 256;

@@ -2,9 +2,9 @@
 
 use tracing::info;
 use weida::{Acknowledgement, IncomingTransfer, codes};
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Ack, AckAction, DropCause, Envelope, Level, Untrusted, WEIDA};
 use weida_broker::{ReadError, transfer};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Ack, AckAction, DropCause, Envelope, Level, Untrusted, WEIDA};
 
 use crate::errors::rejection_code;
 use crate::listener::acl::{ListenerAcl, Principal};

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
-use weida_bridge::adapter::RouteStats;
-use weida_bridge::metrics::{RefusedCause, ReportLossCause};
-use weida_bridge::{Ack, AckTag, Envelope, SourceHandle};
 use weida_broker::ReadError;
 use weida_broker::transfer::{
     DeliveryReport, FairQueue, ReadPermit, ReportLoss, ReportQueue, SenderKey, Sequences,
 };
+use weida_engine::adapter::RouteStats;
+use weida_engine::metrics::{RefusedCause, ReportLossCause};
+use weida_engine::{Ack, AckTag, Envelope, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::errors::NOT_AUTHORIZED;
@@ -99,7 +99,7 @@ impl PullSource {
     ///
     /// Transfers that have arrived by then are still read and reported in a background task, or
     /// left to the next source.
-    /// [`DeliveryReports::finished`](weida_bridge::adapter::DeliveryReports::finished) waits for
+    /// [`DeliveryReports::finished`](weida_engine::adapter::DeliveryReports::finished) waits for
     /// that task.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let route = Arc::clone(&self.route);

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{Acker, ClientTls, ConsumerOptions, IncomingTransfer, QueueConsumer, Runtime};
-use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
 use weida_broker::ReadError;
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::client::{LinkState, keep_connected};

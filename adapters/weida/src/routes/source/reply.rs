@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida::{ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
-use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{AckTag, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
 use weida_broker::transfer::{FairQueue, ReadPermit, SenderKey, write_payload};
+use weida_engine::metrics::RefusedCause;
+use weida_engine::{AckTag, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
 
 use super::has_capacity;
 use crate::listener::acl::ListenerAcl;
@@ -222,7 +222,7 @@ fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::{DropCause, Reply};
+    use weida_engine::{DropCause, Reply};
 
     use super::*;
 

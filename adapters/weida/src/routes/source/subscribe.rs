@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::{IncomingTransfer, Subscriber};
-use weida_bridge::{Backoff, Resent, ResyncRequests, SourceHandle};
 use weida_core::Filter;
+use weida_engine::{Backoff, Resent, ResyncRequests, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::client::LinkState;

@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida_bridge::adapter::{ComponentContext, ComponentError, Task};
-use weida_bridge::config::Bind;
+use weida_engine::adapter::{ComponentContext, ComponentError, Task};
+use weida_engine::config::Bind;
 
 use super::reload::NextSource;
 use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};

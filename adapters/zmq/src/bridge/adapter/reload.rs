@@ -22,12 +22,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::adapter::{
+use weida_engine::access::acl::AclRule;
+use weida_engine::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
-use weida_bridge::config::{Bind, Limits};
-use weida_bridge::{BoxFuture, RouteTableError, SourceHandle};
+use weida_engine::config::{Bind, Limits};
+use weida_engine::{BoxFuture, RouteTableError, SourceHandle};
 
 use super::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use crate::CurveKey;

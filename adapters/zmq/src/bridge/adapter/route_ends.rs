@@ -1,13 +1,13 @@
 //! Validates the route sources (`from`) and sinks (`to`) that use a ZeroMQ socket, and reports
 //! their capabilities to the gateway.
 
-use weida_bridge::adapter::{
+use weida_engine::adapter::{
     ComponentSpec, EndContext, Exchange, GraphNode, Rejections, RoleKind, SinkCaps, SourceCaps,
     Support,
 };
-use weida_bridge::config::{Bind, Diagnostics, Location, Section};
-use weida_bridge::engine::Unroutable;
-use weida_bridge::{LossDescription, WEIDA, report};
+use weida_engine::config::{Bind, Diagnostics, Location, Section};
+use weida_engine::engine::Unroutable;
+use weida_engine::{LossDescription, WEIDA, report};
 
 use crate::bridge::adapter::{SocketRole, ZmqAdapter, burst_bytes};
 use crate::bridge::config::check::{TableChecker, describe_socket, tcp_target};

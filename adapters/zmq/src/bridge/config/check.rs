@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use weida_bridge::access::auth::PrincipalKind;
-use weida_bridge::adapter::InstanceCaps;
-use weida_bridge::config::{
+use weida_core::MAX_SOCKET_PATH_BYTES;
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::InstanceCaps;
+use weida_engine::config::{
     AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Section, files,
 };
-use weida_bridge::report;
-use weida_core::MAX_SOCKET_PATH_BYTES;
+use weida_engine::report;
 use zeroize::Zeroizing;
 
 use super::Options;

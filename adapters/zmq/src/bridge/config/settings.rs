@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::Route;
-use weida_bridge::access::acl::AclRule;
-use weida_bridge::config::{AuthMethod, Bind, Limits};
+use weida_engine::Route;
+use weida_engine::access::acl::AclRule;
+use weida_engine::config::{AuthMethod, Bind, Limits};
 
 use super::OnError;
 use crate::bridge::routes::cbor::MAX_FRAMES;

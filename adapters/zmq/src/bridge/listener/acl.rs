@@ -2,11 +2,11 @@
 
 use std::convert::Infallible;
 
-use weida_bridge::access::acl::{
+use weida_engine::access::acl::{
     self, AclClient, AclRule, Coverage, Pattern, StoredPublish, UNKNOWN,
 };
-use weida_bridge::access::auth::Identity;
-use weida_bridge::{Envelope, Route};
+use weida_engine::access::auth::Identity;
+use weida_engine::{Envelope, Route};
 
 use crate::core::has_prefix;
 
@@ -124,7 +124,7 @@ impl Permissions {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::config::{Diagnostics, testing};
+    use weida_engine::config::{Diagnostics, testing};
 
     use super::*;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use tokio::time::timeout;
 use tracing::info;
-use weida_bridge::access::auth::{
+use weida_engine::access::auth::{
     ClientInfo, Identity, Login, LoginError, Permit, Registration, Revocation,
 };
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, Principal, Rejection, Untrusted};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{BoxFuture, Principal, Rejection, Untrusted};
 
 use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::SessionRef;
-use weida_bridge::adapter::clients::{Activity, Client, ClientLoad};
+use weida_engine::SessionRef;
+use weida_engine::adapter::clients::{Activity, Client, ClientLoad};
 
 use crate::bridge::socket_context::PeerSession;
 use crate::core::PeerKey;

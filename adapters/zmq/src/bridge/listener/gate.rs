@@ -18,12 +18,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::access::acl::{AclRule, Coverage};
-use weida_bridge::access::auth::{Admission, Identity, Permit, Security};
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::config::Limits;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Pressure, Principal, Rejection};
+use weida_engine::access::acl::{AclRule, Coverage};
+use weida_engine::access::auth::{Admission, Identity, Permit, Security};
+use weida_engine::adapter::ComponentContext;
+use weida_engine::config::Limits;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Pressure, Principal, Rejection};
 
 use super::acl::Permissions;
 use super::auth::PeerAuthenticator;

@@ -9,7 +9,7 @@
 //! replies to requests. The two directions never wait for each other. Such a socket receives like a
 //! PULL socket and, except for a ROUTER, sends like a PUSH socket.
 
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::sink::output::RouteOutputs;
 use crate::bridge::BATCH_MESSAGES;

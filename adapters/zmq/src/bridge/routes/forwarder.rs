@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::RouteTableError;
-use weida_bridge::adapter::ComponentContext;
+use weida_engine::RouteTableError;
+use weida_engine::adapter::ComponentContext;
 
 use super::duplex::send_routed;
 use super::sink::dealer::DealerSink;

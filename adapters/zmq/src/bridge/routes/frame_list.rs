@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
-use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{Envelope, Trace};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
+use weida_engine::{Envelope, Trace};
 
 use super::frames::{FrameError, ParsedMessage};
 use crate::zmtp::Frames;

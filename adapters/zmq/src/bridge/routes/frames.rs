@@ -1,7 +1,7 @@
 //! Converts between multipart ZeroMQ messages and the topic, payload and headers of a route.
 
 use bytes::Bytes;
-use weida_bridge::{Envelope, Headers, HeadersError, Trace};
+use weida_engine::{Envelope, Headers, HeadersError, Trace};
 
 use super::cbor::{self, FRAMES_CONTENT_TYPE};
 use super::frame_list::FrameList;

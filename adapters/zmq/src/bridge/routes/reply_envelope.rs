@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use weida_bridge::Headers;
+use weida_engine::Headers;
 
 /// Holds each frame in hexadecimal, followed by a comma.
 const HEADER: &str = "zmq.envelope";

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use tokio::time::Instant;
-use weida_bridge::Principal;
+use weida_engine::Principal;
 
 use crate::message::PeerInfo;
 

@@ -7,20 +7,20 @@ use bytes::Bytes;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weida_bridge::{DropCause, TopicSyntax, WEIDA};
 use weida_core::Filter;
+use weida_engine::{DropCause, TopicSyntax, WEIDA};
 
 /// The syntax of topic frames: segments separated by `.`, no wildcards, subscriptions by prefix.
 ///
 /// ```
-/// use weida_bridge::WEIDA;
+/// use weida_engine::WEIDA;
 /// use weida_zmq::bridge::ZEROMQ;
 ///
 /// assert_eq!(ZEROMQ.name_to(&WEIDA, "a.*")?, "a.%2A");
 /// assert_eq!(WEIDA.name_to(&ZEROMQ, "a.%2A")?, "a.*");
-/// # Ok::<(), weida_bridge::NameError>(())
+/// # Ok::<(), weida_engine::NameError>(())
 /// ```
-pub const ZEROMQ: TopicSyntax = weida_bridge::message::names::syntax::ZEROMQ;
+pub const ZEROMQ: TopicSyntax = weida_engine::message::names::syntax::ZEROMQ;
 
 /// The character between the segments of a topic frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use weida_bridge::store::Batch;
-use weida_bridge::{Store as _, StoreError};
+use weida_engine::store::Batch;
+use weida_engine::{Store as _, StoreError};
 use weida_store::sim::{Random, SimulatedFs};
 use weida_testkit::store_contract::faults::{self, BoundedMedium, Medium};
 

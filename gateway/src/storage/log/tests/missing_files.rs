@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use weida_bridge::metrics::STORE_ERRORS;
+use weida_engine::metrics::STORE_ERRORS;
 use weida_testkit::eventually;
 
 use super::*;

@@ -1,4 +1,4 @@
-//! Runs the `Store` contract of `weida-bridge` on every engine, and tests the limits and
+//! Runs the `Store` contract of `weida-engine` on every engine, and tests the limits and
 //! group commit of the store on disk.
 
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use weida_bridge::metrics::MetricsScope;
-use weida_bridge::store::{Batch, KeyRange};
-use weida_bridge::{Store, StoreError};
+use weida_engine::metrics::MetricsScope;
+use weida_engine::store::{Batch, KeyRange};
+use weida_engine::{Store, StoreError};
 use weida_store::sim::SimulatedFs;
 use weida_testkit::store_contract;
 

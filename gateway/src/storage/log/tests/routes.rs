@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
-use weida_bridge::{DropCause, Envelope, Store, Topic};
+use weida_engine::engine::{DeadLetter, RouteStore, Rows};
+use weida_engine::{DropCause, Envelope, Store, Topic};
 use weida_testkit::store_contract::faults::Medium;
 
 use super::{StoreEngine, open, settings};

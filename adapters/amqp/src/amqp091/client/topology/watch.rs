@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tracing::warn;
-use weida_bridge::RouteId;
+use weida_engine::RouteId;
 
 use super::Topology;
 use crate::amqp091::{ClientError, Connection};

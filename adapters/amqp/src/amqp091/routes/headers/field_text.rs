@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use weida_bridge::HeaderType;
+use weida_engine::HeaderType;
 
 use crate::amqp091::Value;
 use crate::text::{base64url, from_base64url};

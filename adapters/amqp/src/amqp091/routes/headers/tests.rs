@@ -1,6 +1,6 @@
 use bytes::Bytes;
-use weida_bridge::message::envelope::DeadLetterInfo;
-use weida_bridge::{RequestFailure, Topic};
+use weida_engine::message::envelope::DeadLetterInfo;
+use weida_engine::{RequestFailure, Topic};
 
 use super::*;
 use crate::AMQP;
@@ -91,7 +91,7 @@ fn every_property_round_trips() {
 #[test]
 fn message_that_the_broker_dead_lettered_loses_its_loop_marks() {
     let mut original = envelope(&[]);
-    original.via = Via::from_received([weida_bridge::GatewayId([1; 8])]);
+    original.via = Via::from_received([weida_engine::GatewayId([1; 8])]);
     let death = || ("x-death".into(), Value::Array(Vec::new()));
     // The message arrives from exchange `orders` with the key `eu.new`.
     let marks = |properties| {
@@ -141,7 +141,7 @@ fn reply_keeps_its_properties_and_reports_a_failure() {
         ..all_properties()
     };
     assert_eq!(BUILDER.for_reply(&reply), expected);
-    let failure = RequestFailure::of(&weida_bridge::Outcome::Indeterminate);
+    let failure = RequestFailure::of(&weida_engine::Outcome::Indeterminate);
     reply.failure = Some(failure);
     let properties = BUILDER.for_reply(&reply);
     assert_eq!(properties.text_header(ERROR), Some(failure.as_str()));

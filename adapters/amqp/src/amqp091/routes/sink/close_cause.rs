@@ -3,7 +3,7 @@
 //! `channel.close` does not identify the publish that caused it, but RabbitMQ's reply text usually
 //! does.
 
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Refusal};
 
 use crate::amqp091::ClientError;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{AckOn, DropCause, Envelope, Outcome, Refusal, Untrusted};
+use weida_engine::{AckOn, DropCause, Envelope, Outcome, Refusal, Untrusted};
 
 use super::ExchangePublisher;
 use crate::amqp091::config::ORIGINAL_EXCHANGE;

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::Reason;
+use weida_engine::Reason;
 
 /// The number of consecutive confirms after which pipelining resumes.
 const SERIAL_MESSAGES: usize = 256;

@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::{
+use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, MessageId, Outcome, Reason,
     Refusal, Reply,
 };

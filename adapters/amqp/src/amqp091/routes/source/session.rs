@@ -24,7 +24,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida_bridge::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
+use weida_engine::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
 
 use super::QueueConsumer;
 use crate::amqp091::routes::headers::{PropertyBuilder, error_properties};

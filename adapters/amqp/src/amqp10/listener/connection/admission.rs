@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tracing::{debug, info};
-use weida_bridge::access::auth::{ClientInfo, Identity, LoginError, Revocation};
-use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{SessionRef, Untrusted};
+use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
+use weida_engine::metrics::RefusedCause;
+use weida_engine::{SessionRef, Untrusted};
 use weida_net::CertificateRejected;
 
 use super::Driver;

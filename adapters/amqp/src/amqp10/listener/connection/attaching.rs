@@ -2,8 +2,8 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, info};
-use weida_bridge::Rejection;
-use weida_bridge::metrics::RefusedOp;
+use weida_engine::Rejection;
+use weida_engine::metrics::RefusedOp;
 
 use super::Driver;
 use super::unrouted::UnroutedLink;

@@ -2,8 +2,8 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{DropCause, Rejection};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{DropCause, Rejection};
 
 use super::Driver;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, Role};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::{LinkFeed, OutgoingLinks};
 use crate::amqp10::codec::ErrorBody;

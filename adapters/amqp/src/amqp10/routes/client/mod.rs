@@ -22,7 +22,7 @@ mod streams;
 mod subscriptions;
 
 use tracing::warn;
-use weida_bridge::{ConnectionState, HeaderNames, RouteId};
+use weida_engine::{ConnectionState, HeaderNames, RouteId};
 
 use self::outcomes::Fault;
 use crate::amqp10::client::{ClientError, Product};

@@ -1,6 +1,6 @@
 //! Maps a broker's outcomes and errors to route outcomes.
 
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Refusal};
 
 use super::reserved::subject_selects_node;
 use crate::amqp10::client::ClientError;

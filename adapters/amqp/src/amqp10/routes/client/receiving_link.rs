@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
 
 use super::prefetch::{MessageLock, Prefetch};
 use super::replies::ReplySender;

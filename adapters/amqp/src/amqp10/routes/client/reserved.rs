@@ -3,7 +3,7 @@
 //! Brokers put a node's name after any `/` of an address (`/queues/NAME`, `orders/$management`),
 //! so every path element is checked.
 
-use weida_bridge::{ReservedNameError, ReservedNames};
+use weida_engine::{ReservedNameError, ReservedNames};
 
 use crate::amqp10::config::broker::SUBJECT;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_bridge::{
+use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
     HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };

@@ -7,8 +7,8 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
-use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SessionRef, SourceHandle};
+use weida_engine::adapter::source_state::{SourceState, StateRecorder};
+use weida_engine::{ComponentContext, ConnectionState, RouteTableError, SessionRef, SourceHandle};
 
 use super::receiving_link::ReceivingLink;
 use super::reserved::reply_node;

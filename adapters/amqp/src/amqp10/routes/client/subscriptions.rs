@@ -1,6 +1,6 @@
 //! Recognizes topics, and names the durable subscriptions to them.
 
-use weida_bridge::store::key_hash;
+use weida_engine::store::key_hash;
 
 use super::outcomes::is_rabbitmq_queue;
 use super::streams::StreamKind;
@@ -45,8 +45,8 @@ pub(super) fn link_name(container_id: &str, source: &NodeSource) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::message::names::WEIDA;
-    use weida_bridge::{Route, Template};
+    use weida_engine::message::names::WEIDA;
+    use weida_engine::{Route, Template};
 
     use super::*;
 

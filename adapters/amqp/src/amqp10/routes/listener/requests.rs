@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use weida_bridge::{Completer, DeliveryId};
+use weida_engine::{Completer, DeliveryId};
 
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::routes::mapping::{to_outcome, to_text};
@@ -108,7 +108,7 @@ impl PendingRequests {
     /// Completes all requests as indeterminate, because the reply address is gone.
     pub(crate) fn abandon(&self) {
         for (_, request) in std::mem::take(&mut *self.table.lock()).requests {
-            let outcome = (request.id, weida_bridge::Outcome::Indeterminate);
+            let outcome = (request.id, weida_engine::Outcome::Indeterminate);
             request.completer.complete([outcome]);
         }
     }

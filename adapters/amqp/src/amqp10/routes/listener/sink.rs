@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
-use weida_bridge::{
+use weida_engine::{
     AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Refusal,
     ReservedNames, RouteTableError, SinkHandle,
 };

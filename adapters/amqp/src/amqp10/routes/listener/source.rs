@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, RouteTableError};
-use weida_bridge::{DropCause, Outcome, SessionRef, SourceHandle};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Ack, AckAction, AckTag, ComponentContext, RouteTableError};
+use weida_engine::{DropCause, Outcome, SessionRef, SourceHandle};
 
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::config::listener::{Body, IngressRoute};

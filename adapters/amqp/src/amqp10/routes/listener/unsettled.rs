@@ -5,7 +5,7 @@ mod subscribers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::{DeliveryId, Envelope};
+use weida_engine::{DeliveryId, Envelope};
 
 pub(crate) use self::subscribers::{Subscriber, SubscriberBudget, SubscriberCopy, Subscribers};
 use super::requests::PendingRequests;

@@ -10,7 +10,7 @@
 //! | none | empty | `none` |
 
 use bytes::{Bytes, BytesMut};
-use weida_bridge::{Envelope, Headers, HeadersError};
+use weida_engine::{Envelope, Headers, HeadersError};
 
 use crate::amqp10::codec::{Message, Section, Value, split_values};
 

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
+use weida_engine::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
 
 use super::body::{read_body, write_body};
 use super::value_text::{from_text, to_text};

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use weida_bridge::message::envelope::DeadLetterInfo;
+use weida_engine::message::envelope::DeadLetterInfo;
 
 use super::body::ENCODED_CONTENT_TYPE;
 use super::*;
@@ -171,7 +171,7 @@ fn properties_of_other_protocols_are_mapped() {
         ("mqtt.response-topic", "answers/7"),
         ("amqp.annotation.x-cc", "elsewhere"),
     ]);
-    let integer = weida_bridge::HeaderType::from_code(b'I');
+    let integer = weida_engine::HeaderType::from_code(b'I');
     envelope.headers.push_typed("count", "-5", integer).unwrap();
     envelope.headers.push("tag", "a").unwrap();
     envelope.headers.push("tag", "b").unwrap();

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use weida_bridge::HeaderType;
+use weida_engine::HeaderType;
 
 use crate::amqp10::codec::Value;
 use crate::text::{base64url, from_base64url};

@@ -7,7 +7,7 @@
 use std::task::Context;
 
 use tokio::time::Instant;
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::super::token_bucket::TokenBucket;
 use crate::broker::router::BehindSubscriber;

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::super::handler::PublishHandlerFactory;
 use super::ConnectionDriver;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tracing::{debug, info};
-use weida_bridge::Untrusted;
-use weida_bridge::metrics::RefusedOp;
+use weida_engine::Untrusted;
+use weida_engine::metrics::RefusedOp;
 
 use super::super::acks::{PendingAck, PublishRejection, PublishVerdict};
 use super::super::handler::{DispatchResult, PublishHandler, PublishHandlerFactory};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use tracing::{debug, info};
-use weida_bridge::Untrusted;
-use weida_bridge::metrics::RefusedOp;
+use weida_engine::Untrusted;
+use weida_engine::metrics::RefusedOp;
 
 use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::{ConnectRejection, HexCode};

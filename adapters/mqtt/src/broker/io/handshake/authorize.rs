@@ -8,8 +8,8 @@ use rand::Rng;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::Untrusted;
-use weida_bridge::access::auth::{Identity, Permit, Registration};
+use weida_engine::Untrusted;
+use weida_engine::access::auth::{Identity, Permit, Registration};
 use weida_net::TlsClient;
 
 use super::super::handler::PublishHandlerFactory;

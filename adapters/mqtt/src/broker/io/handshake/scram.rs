@@ -6,7 +6,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use tokio::io::AsyncWrite;
 use tokio::time::timeout_at;
-use weida_bridge::access::auth::{Identity, LoginError};
+use weida_engine::access::auth::{Identity, LoginError};
 
 use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::ConnectRejection;

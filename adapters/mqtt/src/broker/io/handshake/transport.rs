@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tracing::{Span, field, info};
-use weida_bridge::access::auth::{AdmitError, Permit};
+use weida_engine::access::auth::{AdmitError, Permit};
 use weida_net::ServerTls;
 
 use super::super::handler::PublishHandlerFactory;

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::task::{Wake, Waker};
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::Process;
-use weida_bridge::{MemoryStore, Store};
+use weida_engine::adapter::Process;
+use weida_engine::{MemoryStore, Store};
 
 use super::*;
 use crate::broker::router::tests::{publish, router_with, session, share_settings, subscribe};
@@ -259,7 +259,7 @@ fn exhausted_member_budget_loses_no_message() {
 async fn recreated_group_leaves_no_stale_rows() {
     let store = Arc::new(MemoryStore::new(100, 1 << 20));
     let shared = Arc::clone(&store) as Arc<dyn Store>;
-    let mut cx = weida_bridge::MemoryRouteTable::new().context();
+    let mut cx = weida_engine::MemoryRouteTable::new().context();
     cx.process = Arc::new(Process {
         store: Some(shared),
         ..Process::default()

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use weida_bridge::BoxFuture;
+use weida_engine::BoxFuture;
 
 use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
 use crate::broker::router::{Message, Subscription};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use weida_bridge::store::KeyRange;
+use weida_engine::store::KeyRange;
 
 use super::tests::{Fault, FaultyStore, is_committed, writer_on};
 use super::*;

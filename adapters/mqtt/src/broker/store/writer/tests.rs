@@ -2,8 +2,8 @@
 
 use std::task::{Context, Waker};
 
-use weida_bridge::store::KeyRange;
-use weida_bridge::{BoxFuture, CommitToken, MemoryStore};
+use weida_engine::store::KeyRange;
+use weida_engine::{BoxFuture, CommitToken, MemoryStore};
 
 use super::*;
 use crate::broker::router::{Message, test_message};
@@ -276,7 +276,7 @@ impl Store for FaultyStore {
         })
     }
 
-    fn stats(&self) -> BoxFuture<'_, Result<weida_bridge::store::StoreStats, StoreError>> {
+    fn stats(&self) -> BoxFuture<'_, Result<weida_engine::store::StoreStats, StoreError>> {
         self.rows.stats()
     }
 }

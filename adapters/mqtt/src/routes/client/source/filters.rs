@@ -4,7 +4,7 @@
 //! copy for its oldest matching filter, because a newer filter has no copies of the messages that
 //! were queued before it was added.
 
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 
 use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
 use crate::routes::client::{SubscriptionStatus, subscription_id};

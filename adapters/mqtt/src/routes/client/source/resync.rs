@@ -1,10 +1,10 @@
 //! Decides what a route does with the retained messages that a broker sends for a subscription (its
-//! *retained set*). See [`weida_bridge::message::resync`].
+//! *retained set*). See [`weida_engine::message::resync`].
 
 use std::sync::Arc;
 use std::task::{Context, Wake as _, Waker};
 
-use weida_bridge::{ResyncRequests, RetainPolicy, SourceHandle};
+use weida_engine::{ResyncRequests, RetainPolicy, SourceHandle};
 
 use super::{BrokerSources, IncomingPublish};
 use crate::codec::{TopicFilter, TopicName};

@@ -1,6 +1,6 @@
 //! Derives the outcome of a routed message from the results of its copies.
 
-use weida_bridge::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Refusal};
 
 use crate::broker::router::{QueueOutcomes, SettlementStatus};
 

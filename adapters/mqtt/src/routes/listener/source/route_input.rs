@@ -10,7 +10,7 @@ use std::task::Context;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     Ack, AckOn, AckTag, DropCause, Envelope, HeadersError, Outcome, RetainPolicy, Route,
     SourceHandle, Topic,
 };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_bridge::{
+use weida_engine::{
     Completer, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
 };
 

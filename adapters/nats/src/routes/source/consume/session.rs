@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tracing::{debug, info, warn};
-use weida_bridge::ConnectionState;
+use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
 use super::{StreamSource, max_deliver, poison};

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tracing::warn;
-use weida_bridge::adapter::source_state::{SourceState, StateRecorder};
-use weida_bridge::store::{Batch, KeyRange, key_hash, record};
-use weida_bridge::{Store, StoreError};
+use weida_engine::adapter::source_state::{SourceState, StateRecorder};
+use weida_engine::store::{Batch, KeyRange, key_hash, record};
+use weida_engine::{Store, StoreError};
 
 /// Maximum number of keys, which is also the most that a server lists in one response.
 pub(super) const MAX_KEYS: usize = 100_000;

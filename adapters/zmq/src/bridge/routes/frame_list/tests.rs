@@ -1,5 +1,5 @@
 use tokio::time::Instant;
-use weida_bridge::Topic;
+use weida_engine::Topic;
 
 use super::*;
 

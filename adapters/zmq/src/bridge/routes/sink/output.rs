@@ -6,8 +6,8 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::{
+use weida_engine::adapter::ComponentContext;
+use weida_engine::{
     Delivery, DropCause, Envelope, Outcome, Refusal, ReservedNames, RouteTableError, SinkHandle,
     Topic,
 };

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{Delivery, DropCause, Outcome, RouteId};
+use weida_engine::{Delivery, DropCause, Outcome, RouteId};
 
 use super::output::RouteOutputs;
 use super::subscriptions::SubscriptionTable;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{DeliveryId, Outcome, Refusal};
+use weida_engine::{DeliveryId, Outcome, Refusal};
 
 use super::output::RouteOutputs;
 use crate::bridge::BATCH_MESSAGES;

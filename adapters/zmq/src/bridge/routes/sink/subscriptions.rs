@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use weida_bridge::config::Limits;
-use weida_bridge::{Route, TopicSyntax, WEIDA};
 use weida_core::Filter;
+use weida_engine::config::Limits;
+use weida_engine::{Route, TopicSyntax, WEIDA};
 
 use crate::bridge::config::settings::SinkRoute;
 use crate::bridge::metrics::RejectReason;
@@ -222,8 +222,8 @@ impl RouteFilters {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::Template;
-    use weida_bridge::config::Count;
+    use weida_engine::Template;
+    use weida_engine::config::Count;
 
     use super::*;
     use crate::bridge::routes::topic::{TopicSeparator, ZEROMQ};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_bridge::adapter::ComponentContext;
-use weida_bridge::{
+use weida_engine::adapter::ComponentContext;
+use weida_engine::{
     Ack, DropCause, Envelope, Headers, Outcome, RouteTableError, SourceHandle, Topic,
 };
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::{DropCause, Outcome};
+use weida_engine::{DropCause, Outcome};
 
 use super::input::RouteInput;
 use crate::bridge::SocketPattern;

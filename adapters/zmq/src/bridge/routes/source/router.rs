@@ -18,8 +18,8 @@ use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{
+use weida_engine::metrics::RefusedOp;
+use weida_engine::{
     BoxFuture, DropCause, Envelope, Outcome, Reply, ReplyStream, RequestFailure, SourceHandle,
 };
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{DropCause, Outcome};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{DropCause, Outcome};
 
 use super::input::RouteInput;
 use crate::bridge::socket_context::SocketContext;

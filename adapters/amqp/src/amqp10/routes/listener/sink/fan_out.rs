@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use weida_bridge::Outcome;
+use weida_engine::Outcome;
 
 use super::{BATCH, OutgoingAddress};
 

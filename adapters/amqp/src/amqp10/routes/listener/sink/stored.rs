@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use weida_bridge::{DropCause, Envelope, Outcome};
+use weida_engine::{DropCause, Envelope, Outcome};
 
 use super::OutgoingAddress;
 use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, strip_slash};

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
-use weida_bridge::DeliveryId;
+use weida_engine::DeliveryId;
 
 use super::{DeliveryOwner, UnsettledDelivery};
 use crate::amqp10::config::listener::MAX_BUFFERED_BYTES;

@@ -41,7 +41,7 @@ pub const WEIDA: TopicSyntax = TopicSyntax::new('.')
 /// A protocol's topic syntax: its separator, wildcards, reserved bytes and length limit.
 ///
 /// ```
-/// use weida_bridge::message::names::{TopicSyntax, WEIDA};
+/// use weida_engine::message::names::{TopicSyntax, WEIDA};
 ///
 /// let slashes = TopicSyntax::new('/').single_level("+").multi_level("#");
 /// let slashes = slashes.reserve("+#\0").refuse_empty();
@@ -49,7 +49,7 @@ pub const WEIDA: TopicSyntax = TopicSyntax::new('.')
 /// assert_eq!(slashes.name_to(&WEIDA, "v1.0/x")?, "v1%2E0.x");
 /// assert_eq!(WEIDA.name_to(&slashes, "v1%2E0.x")?, "v1.0/x");
 /// assert!(slashes.name_to(&WEIDA, "").is_err());
-/// # Ok::<(), weida_bridge::NameError>(())
+/// # Ok::<(), weida_engine::NameError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TopicSyntax {

@@ -38,8 +38,8 @@ const EXPRESSION_VARIABLES: [&str; 10] = [
 /// `{{` and `}}` are literal braces.
 ///
 /// ```
-/// use weida_bridge::message::names::syntax::MQTT;
-/// use weida_bridge::message::names::{Captures, Template, WEIDA};
+/// use weida_engine::message::names::syntax::MQTT;
+/// use weida_engine::message::names::{Captures, Template, WEIDA};
 ///
 /// let template = Template::parse("site.{1}.{rest}", &WEIDA)?;
 /// let name = template.render(&Captures::new(&MQTT, "plant/+/#", "plant/7.1/temp/a"))?;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The gateway generates it. It does not identify the sender, and clients cannot choose it.
 ///
 /// ```
-/// use weida_bridge::MessageId;
+/// use weida_engine::MessageId;
 ///
 /// let id = MessageId::next();
 /// assert_ne!(id, MessageId::next());

@@ -25,8 +25,8 @@
 //!
 //! ```
 //! use tokio::time::Instant;
-//! use weida_bridge::engine::{Engine, RouteSettings};
-//! use weida_bridge::{AckAction, Envelope, Outcome, Topic, WEIDA};
+//! use weida_engine::engine::{Engine, RouteSettings};
+//! use weida_engine::{AckAction, Envelope, Outcome, Topic, WEIDA};
 //!
 //! # #[tokio::main(flavor = "current_thread")] async fn main() {
 //! let engine = Engine::new("readings".into(), None);

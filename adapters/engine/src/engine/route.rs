@@ -347,7 +347,7 @@ fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameE
 /// A set of header names. A trailing `*` matches any suffix. Cloning is cheap.
 ///
 /// ```
-/// use weida_bridge::HeaderNames;
+/// use weida_engine::HeaderNames;
 ///
 /// let names: HeaderNames = ["x-internal-*", "site"].into_iter().collect();
 /// assert!(names.contains("x-internal-id") && names.contains("site"));

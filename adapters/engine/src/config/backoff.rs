@@ -12,7 +12,7 @@ use rand::Rng;
 ///
 /// ```
 /// use std::time::Duration;
-/// use weida_bridge::Backoff;
+/// use weida_engine::Backoff;
 ///
 /// let mut backoff = Backoff::default();
 /// let first = backoff.next(&mut rand::rng());

@@ -19,7 +19,7 @@ pub enum PressureLevel {
 /// A shared handle to the memory pressure of the process. It starts at [`PressureLevel::None`].
 ///
 /// ```
-/// use weida_bridge::adapter::pressure::{Pressure, PressureLevel};
+/// use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 ///
 /// let gateway = Pressure::default();
 /// let adapter = gateway.clone();

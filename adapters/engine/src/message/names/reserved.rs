@@ -9,7 +9,7 @@
 /// route may publish into one only if its configuration contains those segments literally.
 ///
 /// ```
-/// use weida_bridge::{Captures, ReservedNames, Template, WEIDA};
+/// use weida_engine::{Captures, ReservedNames, Template, WEIDA};
 ///
 /// let reserved = ReservedNames::new(&['.'], &["$*", "_INBOX"]);
 /// let captures = Captures::new(&WEIDA, "up.#", "up.$JS.API.INFO");

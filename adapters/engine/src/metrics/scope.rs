@@ -34,7 +34,7 @@ pub type Labels = Vec<(&'static str, Cow<'static, str>)>;
 /// # Example
 ///
 /// ```
-/// use weida_bridge::metrics::{BROKER_CONNECTS, MetricsScope};
+/// use weida_engine::metrics::{BROKER_CONNECTS, MetricsScope};
 ///
 /// let root = MetricsScope::default();
 /// let broker = root.child().with_label("broker", "plant");

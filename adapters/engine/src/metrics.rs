@@ -89,7 +89,7 @@ pub mod label {
 /// The macro prepends [`PREFIX`] to each name.
 ///
 /// ```
-/// weida_bridge::metrics! {
+/// weida_engine::metrics! {
 ///     FRAMES: Counter "demo_frames_total" ["listener", "dir"] "Frames received and sent.";
 /// }
 /// assert_eq!(FRAMES.name, "weida_gateway_demo_frames_total");

@@ -36,7 +36,7 @@ const PROTOCOL_PREFIXES: [&str; 5] = ["mqtt.", "amqp.", "nats.", "zmq.", "kafka.
 /// direction.
 ///
 /// ```
-/// use weida_bridge::message::reserved::{HeaderDirection, is_reserved};
+/// use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 ///
 /// assert!(is_reserved("gateway.principal", HeaderDirection::External));
 /// assert!(is_reserved("mqtt.retain", HeaderDirection::Weida));

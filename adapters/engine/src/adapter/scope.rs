@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// ```
 /// use std::time::Duration;
 /// use tokio_util::sync::CancellationToken;
-/// use weida_bridge::TaskScope;
+/// use weida_engine::TaskScope;
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() {
 /// let process = CancellationToken::new();

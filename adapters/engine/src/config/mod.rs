@@ -8,7 +8,7 @@
 //! use schemars::JsonSchema;
 //! use serde::Deserialize;
 //! use smart_default::SmartDefault;
-//! use weida_bridge::config::{Count, Diagnostics, Document};
+//! use weida_engine::config::{Count, Diagnostics, Document};
 //!
 //! #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 //! #[serde(default)]
@@ -82,12 +82,12 @@ impl<T> Config for T where
 /// Adds an error or a warning to [`Diagnostics`]. The message and the help are format strings.
 ///
 /// ```
-/// # use weida_bridge::config::{Diagnostics, Section};
+/// # use weida_engine::config::{Diagnostics, Section};
 /// # let mut diagnostics = Diagnostics::default();
 /// # let section = Section::default();
 /// # let max = 2;
 /// # let out = &mut diagnostics;
-/// weida_bridge::report!(out, error "E007" at section.value("qos"),
+/// weida_engine::report!(out, error "E007" at section.value("qos"),
 ///     "the broker supports at most QoS {max}"; help: "write `qos = {max}`");
 /// # assert!(diagnostics.has_errors());
 /// ```

@@ -8,7 +8,7 @@ const MAX_CHARS: usize = 128;
 /// Peer-supplied text whose `Debug` output is quoted, escaped and truncated.
 ///
 /// ```
-/// assert_eq!(format!("{:?}", weida_bridge::Untrusted("a\nb")), r#""a\nb""#);
+/// assert_eq!(format!("{:?}", weida_engine::Untrusted("a\nb")), r#""a\nb""#);
 /// ```
 #[derive(Clone, Copy)]
 pub struct Untrusted<'a>(pub &'a str);
