@@ -45,7 +45,7 @@ mod workspace_only {
     mod raw_core;
     #[path = "reports.rs"]
     mod reports;
-    #[path = "suite/mod.rs"]
+    #[path = "suite.rs"]
     mod suite;
     #[path = "unix.rs"]
     mod unix;
@@ -69,7 +69,7 @@ mod published_server {
     mod raw_core;
     #[path = "reports.rs"]
     mod reports;
-    #[path = "suite/mod.rs"]
+    #[path = "suite.rs"]
     mod suite;
     #[path = "unix.rs"]
     mod unix;
@@ -93,7 +93,7 @@ mod published_client {
     mod raw_core;
     #[path = "reports.rs"]
     mod reports;
-    #[path = "suite/mod.rs"]
+    #[path = "suite.rs"]
     mod suite;
     #[path = "unix.rs"]
     mod unix;

@@ -157,7 +157,7 @@ fn only_the_socket_module_opens_udp() {
             ];
             for pattern in banned {
                 let socket = "socket.rs";
-                let network = "network/mod.rs";
+                let network = "network.rs";
                 let allowed = match pattern {
                     "Type::DGRAM" => relative_path.ends_with(socket),
                     "Socket::bind(" => relative_path.ends_with(network),
