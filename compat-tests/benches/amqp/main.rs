@@ -28,7 +28,7 @@ mod client;
 #[path = "../mqtt/publisher.rs"]
 mod publisher;
 #[expect(dead_code, reason = "shared with the tests, which use all of it")]
-#[path = "../../tests/amqp/rabbit.rs"]
+#[path = "../../tests/second_tier/amqp/rabbit.rs"]
 mod rabbit;
 
 mod broker;

@@ -1,5 +1,5 @@
 //! Tests against a raw peer: oversized input, stream-level errors and abrupt closes. Input that
-//! closes the connection is tested in `compat-tests/tests/hostile`.
+//! closes the connection is tested in `compat-tests/tests/first_tier/hostile`.
 
 use std::time::Duration;
 

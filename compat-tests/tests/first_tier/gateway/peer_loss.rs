@@ -1,0 +1,110 @@
+//! Status and metrics after a weida peer is killed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use weida_testkit::{Process, Ready, bin, eventually_some, free_port};
+
+use crate::gateway::harness::{Gateway, TIMEOUT, run_command};
+
+/// A killed peer is detected after the idle timeout of 30 s. The rest is margin for a busy machine.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// Starts `weida serve` with an identity that survives restarts.
+async fn serve(folder: &Path, role: &str, url: &str) -> Process {
+    Process::builder(bin("weida").unwrap())
+        .args(["serve", role, "--identity"])
+        .arg(folder.join(format!("peer{role}.pem")))
+        .arg(url)
+        .ready(Ready::Line("weida://sha256:".to_owned()))
+        .ready_within(TIMEOUT)
+        .spawn()
+        .await
+        .unwrap()
+}
+
+fn address(process: &Process) -> String {
+    let lines = process.stdout();
+    let found = lines.into_iter().find(|line| line.starts_with("weida://"));
+    found.unwrap()
+}
+
+/// Returns the printed URL without its key, so that a restarted process can bind it.
+fn url_without_key(address: &str) -> String {
+    format!("weida://{}", address.split_once('@').unwrap().1)
+}
+
+/// This covers both a destination and a source.
+#[tokio::test(flavor = "multi_thread")]
+async fn killed_peer_is_detected_and_reconnected() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut sink = serve(folder.path(), "--sink", "weida://127.0.0.1:0/sink").await;
+    let mut source = serve(folder.path(), "--pub", "weida://127.0.0.1:0/md").await;
+    let to = address(&sink);
+    let from = address(&source);
+    let admin = free_port();
+    let gateway = Gateway::run(&format!(
+        r##"
+[gateway]
+data_dir = "data"
+[identity]
+key_file = "data/identity.key"
+[[listener]]
+name = "mqtt"
+protocol = "mqtt"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+[[route]]
+name = "push"
+from = {{ listener = "mqtt", topic = "up/#" }}
+to = {{ weida = "{to}", pattern = "push" }}
+[[route]]
+name = "subscribe"
+from = {{ weida = "{from}", pattern = "subscribe" }}
+to = {{ listener = "mqtt" }}
+delivery = "at-most-once"
+[[acl]]
+principals = ["anonymous"]
+publish = ["up/#"]
+[admin]
+bind = "127.0.0.1:{admin}"
+"##
+    ))
+    .await;
+    let url = format!("http://127.0.0.1:{admin}");
+    let expect_both_routes = async |state: &str, reason: &str| {
+        for route in ["push", "subscribe"] {
+            let series =
+                format!("weida_gateway_route_state{{route=\"{route}\",state=\"{state}\"}}");
+            let reached = eventually_some(
+                || async { gateway.metric(&series).await.filter(|now| *now >= 1.0) },
+                DETECTION_TIMEOUT,
+            )
+            .await;
+            assert!(reached.is_some(), "{route} is not {state}");
+            let arguments = ["status", "--url", &url];
+            let (code, output, _) =
+                run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
+            assert_eq!(code, Some(0), "readiness does not depend on peers");
+            let expected = format!("{route} {state}{reason}");
+            assert!(output.contains(&expected), "{expected} is not in {output}");
+        }
+    };
+    expect_both_routes("idle", ",").await;
+    sink.kill().unwrap();
+    source.kill().unwrap();
+    expect_both_routes("retrying", " (the ").await;
+    assert_eq!(
+        gateway
+            .metric("weida_gateway_peer_connections{direction=\"dialled\"}")
+            .await,
+        Some(0.0)
+    );
+    let _sink = serve(folder.path(), "--sink", &url_without_key(&to)).await;
+    let _source = serve(folder.path(), "--pub", &url_without_key(&from)).await;
+    expect_both_routes("idle", ",").await;
+    for route in ["push", "subscribe"] {
+        let series = format!("weida_gateway_route_redials_total{{route=\"{route}\"}}");
+        gateway.wait_for_metric(&series, 1.0).await;
+    }
+}

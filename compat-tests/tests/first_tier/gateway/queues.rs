@@ -1,0 +1,194 @@
+//! Interoperability of queues with the released `weida-broker` and `weida` crates, in both roles,
+//! and the command `weida consume`.
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weida_broker_published::{Broker, BrokerConfig};
+use weida_published as published;
+use weida_testkit::{bin, eventually};
+
+use crate::gateway::harness::{Gateway, TIMEOUT, base_config, run_command};
+
+const PROCESSED: published::CursorLevel =
+    published::CursorLevel::Known(published::Acknowledgement::Processed);
+
+/// Runs a gateway with a queue at `/jobs`, which a route fills from `source`.
+async fn gateway(source: &str) -> (Gateway, String) {
+    let gateway = Gateway::run(&base_config(&format!(
+        "[[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+        require_client_identity = false
+        [[acl]]\nprincipals = ['anonymous']\nlistener = 'weida'
+        publish = ['/jobs']\nsubscribe = ['/jobs']
+        [store]\nmin_free_disk = '0B'
+        [[route]]\nname = 'jobs'\nfrom = {{ {source} }}
+        to = {{ weida = '/jobs', pattern = 'queue' }}"
+    )))
+    .await;
+    let url = format!("{}/jobs", gateway.weida);
+    (gateway, url)
+}
+
+/// The released broker with a queue at `/jobs`.
+struct PublishedBroker {
+    broker: Broker,
+    url: String,
+    _serving: JoinSet<()>,
+}
+
+impl PublishedBroker {
+    async fn start() -> Self {
+        let runtime = published::Runtime::new(published::RuntimeConfig::default()).unwrap();
+        let listener = runtime.listener();
+        let identity = published::Identity::generate().unwrap();
+        let key = identity.fingerprint().unwrap();
+        let binding = listener.bind_quic("127.0.0.1:0".parse().unwrap(), identity);
+        let binding = binding.await.unwrap();
+        let url = format!("weida://{key}@{}/jobs", binding.local_addr());
+        let broker = Broker::new(&listener, BrokerConfig::with_queues(["/jobs"])).unwrap();
+        let mut serving = JoinSet::new();
+        let served = broker.clone();
+        serving.spawn(async move {
+            let _server = (runtime, listener, binding);
+            served.serve().await;
+        });
+        Self {
+            broker,
+            url,
+            _serving: serving,
+        }
+    }
+
+    /// Waits until the queue has this many waiting and unsettled messages.
+    async fn wait_for(&self, messages: usize, unsettled: usize) {
+        let stats = || self.broker.stats("/jobs").unwrap();
+        let holds = || (stats().messages, stats().unsettled) == (messages, unsettled);
+        assert!(eventually(holds, TIMEOUT).await, "{:?}", stats());
+    }
+}
+
+fn runtime() -> weida::Runtime {
+    weida::Runtime::new(weida::RuntimeConfig::default()).unwrap()
+}
+
+async fn producer(url: &str) -> weida::QueueProducer {
+    let producer = runtime().queue_producer(weida::Trust::by_address());
+    producer.connect(url).await.unwrap();
+    producer
+}
+
+async fn consumer(runtime: &weida::Runtime, url: &str, prefetch: u32) -> weida::QueueConsumer {
+    let options = weida::ConsumerOptions {
+        prefetch,
+        ..weida::ConsumerOptions::default()
+    };
+    let consumer = runtime.queue_consumer(weida::Trust::by_address(), options);
+    consumer.connect(url).await.unwrap();
+    consumer
+}
+
+async fn next(consumer: &weida::QueueConsumer) -> weida::Message {
+    timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_clients_use_the_queue_of_a_gateway() {
+    let (gateway, url) = gateway("weida = '/jobs'").await;
+    let runtime = published::Runtime::new(published::RuntimeConfig::default()).unwrap();
+    let requester = runtime.requester(published::Trust::by_address());
+    requester.connect(&url).await.unwrap();
+    let reply = requester.request(b"first").await.unwrap();
+    let stored = published::Acknowledgement::Stored;
+    assert_eq!(reply.meta().achieved, Some(stored));
+    let pusher = runtime.pusher(published::Trust::by_address());
+    pusher.connect(&url).await.unwrap();
+    pusher.send(b"second").await.unwrap();
+
+    let subscriber = runtime.subscriber(published::Trust::by_address());
+    subscriber.subscribe("").await.unwrap();
+    subscriber.connect(&url).await.unwrap();
+    let series = |name: &str| format!("weida_gateway_queue_{name}{{queue=\"/jobs\"}}");
+    gateway.wait_for_metric(&series("messages"), 2.0).await;
+    gateway.wait_for_metric(&series("consumers"), 1.0).await;
+    assert_eq!(gateway.metric(&series("unacknowledged")).await, Some(0.0));
+    // A report that ends short of the payload requeues the message.
+    for (limit, expected, processed) in [(1, "first", 4), (2, "first", 5), (3, "second", 6)] {
+        subscriber.grant("", limit).await.unwrap();
+        let transfer = timeout(TIMEOUT, subscriber.recv()).await.unwrap().unwrap();
+        let mut reporter = transfer.reporter().unwrap();
+        assert_eq!(transfer.collect(64).await.unwrap(), expected.as_bytes());
+        reporter.report(PROCESSED, processed).await.unwrap();
+        reporter.finish().await.unwrap();
+        gateway
+            .wait_for_metric(&series("returned_total"), 1.0)
+            .await;
+    }
+    let acknowledged = series("acknowledged_total");
+    gateway.wait_for_metric(&acknowledged, 2.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn our_clients_use_the_published_broker() {
+    let broker = PublishedBroker::start().await;
+    let producer = producer(&broker.url).await;
+    for payload in ["first", "", "third", "fourth"] {
+        let level = producer.send(payload.as_bytes()).await.unwrap();
+        assert_eq!(level, weida::Acknowledgement::Accepted);
+    }
+    let runtime = runtime();
+    let single = consumer(&runtime, &broker.url, 1).await;
+    next(&single).await.ack().await.unwrap();
+    let empty = next(&single).await;
+    assert_eq!(empty.payload(), b"");
+    broker.wait_for(2, 1).await;
+    empty.ack().await.unwrap();
+    // The connection stays open, so only the consumer's reports can return a prefetched message.
+    broker.wait_for(1, 1).await;
+    single.close().await;
+    broker.wait_for(2, 0).await;
+
+    let both = consumer(&runtime, &broker.url, 2).await;
+    let requeued = next(&both).await;
+    let other = next(&both).await;
+    let payload = requeued.payload().to_vec();
+    requeued.requeue();
+    let again = next(&both).await;
+    assert_eq!(again.payload(), payload);
+    [again, other]
+        .into_iter()
+        .for_each(weida::Message::ack_pipelined);
+    broker.wait_for(0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_consumes_and_fills_the_published_broker() {
+    let (upstream, downstream) = tokio::join!(PublishedBroker::start(), PublishedBroker::start());
+    let _gateway = Gateway::run(&base_config(&format!(
+        "[store]\nmin_free_disk = '0B'
+        [[route]]\nname = 'jobs'\nfrom = {{ weida = '{}', pattern = 'queue' }}
+        to = {{ weida = '{}' }}",
+        upstream.url, downstream.url
+    )))
+    .await;
+    let producer = producer(&upstream.url).await;
+    // More than the gateway's first grant.
+    for number in 0..600_u32 {
+        producer.send(&number.to_be_bytes()).await.unwrap();
+    }
+    downstream.wait_for(600, 0).await;
+    upstream.wait_for(0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consume_command_takes_only_the_messages_that_it_prints() {
+    let (_gateway, url) = gateway("listener = 'mqtt', topic = '#'").await;
+    let weida = bin("weida").unwrap();
+    for payload in ["1", "2", "3"] {
+        let (code, _, stderr) = run_command(&weida, &["request", &url], payload.as_bytes()).await;
+        assert_eq!(code, Some(0), "{stderr}");
+    }
+    for (count, expected) in [("2", "1\n2"), ("1", "3")] {
+        let arguments = ["consume", &url, "--count", count];
+        let (code, stdout, stderr) = run_command(&weida, &arguments, b"").await;
+        assert_eq!((code, &*stdout), (Some(0), expected), "{stderr}");
+    }
+}

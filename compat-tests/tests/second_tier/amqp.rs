@@ -1,0 +1,21 @@
+//! AMQP against real peers: RabbitMQ 3 and 4 as brokers, and python-qpid-proton and rhea as AMQP
+//! 1.0 clients and brokers.
+
+mod clients;
+mod declaring;
+mod exchanges;
+mod fidelity;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/harness.rs"]
+mod gateway;
+mod harness;
+mod nodes;
+mod outages;
+mod queues;
+mod rabbit;
+mod recovery;
+mod regressions;
+mod relay;
+mod requests;
+mod shovels;
+mod tls;

@@ -1,0 +1,8 @@
+//! Tests the MQTT client adapter against Mosquitto, rumqttd and Aedes, with both MQTT versions.
+
+mod both_ways;
+mod harness;
+mod outages;
+#[path = "../shared/rumqttd.rs"]
+mod rumqttd;
+mod tls;

@@ -1,0 +1,254 @@
+//! Tests the dashboard in a real browser: 200 routes, problems, live rates and drops, tap and
+//! publish, the absence of external requests, keyboard navigation, small screens and contrast. The
+//! checks are in `clients/dashboard.js`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use weida_testkit::{Process, Ready, bin, free_port};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The browser renders in software, on a machine that may be busy with other tests.
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(150);
+const TOKEN: &str = "a-token-for-the-dashboard-test";
+
+/// Returns a configuration with an MQTT broker, an MQTT listener, and a ZeroMQ publisher that is
+/// down. It has 200 routes.
+fn configuration(admin: u16, broker: u16, closed_port: u16) -> String {
+    let hall = |number| {
+        format!(
+            r#"
+[[route]]
+name = "hall-{number}"
+from = {{ listener = "devices", topic = "hall/{number}/#" }}
+to = {{ broker = "mosquitto" }}
+"#
+        )
+    };
+    let halls = (0..193).map(hall).collect::<Vec<_>>().concat();
+    format!(
+        r##"
+[gateway]
+name = "plant-7"
+data_dir = "data"
+allow_inline_secrets = true
+
+[admin]
+bind = "127.0.0.1:{admin}"
+token = "{TOKEN}"
+
+[[listener]]
+name = "weida"
+protocol = "weida"
+bind = "127.0.0.1:0"
+
+[[listener]]
+name = "devices"
+protocol = "mqtt"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+
+[[broker]]
+name = "mosquitto"
+protocol = "mqtt"
+url = "mqtt://127.0.0.1:{broker}"
+
+[[broker]]
+name = "market-feed"
+protocol = "zmq"
+url = "tcp://127.0.0.1:{closed_port}"
+pattern = "sub"
+
+[[route]]
+name = "readings"
+from = {{ broker = "mosquitto", topic = "plant/#", qos = 1 }}
+to = {{ weida = "/readings", pattern = "publish" }}
+delivery = "at-most-once"
+
+[[route]]
+name = "to-archive"
+from = {{ broker = "mosquitto", topic = "archive/#", qos = 1 }}
+to = {{ weida = "/archive", pattern = "publish", topic = "{{meta.shelf}}" }}
+delivery = "at-most-once"
+
+[[route]]
+name = "to-devices"
+from = {{ broker = "mosquitto", topic = "cmd/#", qos = 1 }}
+to = {{ listener = "devices", topic = "{{topic}}", qos = 0 }}
+delivery = "at-most-once"
+
+[[route]]
+name = "commands"
+from = {{ weida = "/commands", pattern = "pull" }}
+to = {{ broker = "mosquitto", topic = "orders/{{topic}}", qos = 1 }}
+delivery = "at-least-once"
+ack_on = "receipt"
+
+[[route]]
+name = "reports"
+from = {{ listener = "devices", topic = "locked/#", qos = 1 }}
+to = {{ broker = "mosquitto", topic = "{{topic}}", qos = 1 }}
+delivery = "at-least-once"
+dead_letter = {{ to = "store", max_attempts = 1 }}
+
+[[route]]
+name = "jobs"
+from = {{ weida = "/jobs" }}
+to = {{ weida = "/jobs", pattern = "queue" }}
+
+[[route]]
+name = "ticks"
+from = {{ socket = "market-feed", topic = [""] }}
+to = {{ weida = "/ticks", pattern = "publish" }}
+delivery = "at-most-once"
+
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
+publish = ["/commands"]
+subscribe = ["/readings", "/archive", "/ticks"]
+
+[[acl]]
+principals = ["anonymous"]
+listener = "devices"
+publish = ["#"]
+subscribe = ["cmd/#"]
+{halls}"##
+    )
+}
+
+async fn mosquitto(folder: &Path, port: u16) -> Process {
+    let file = folder.join("mosquitto.conf");
+    let rules = folder.join("acl");
+    std::fs::write(&rules, "topic deny locked/#\ntopic readwrite #\n").unwrap();
+    let rules = rules.display();
+    let text =
+        format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\nacl_file {rules}\n");
+    std::fs::write(&file, text).unwrap();
+    Process::builder("/usr/sbin/mosquitto")
+        .arg("-c")
+        .arg(&file)
+        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
+        .ready_within(TIMEOUT)
+        .spawn()
+        .await
+        .unwrap()
+}
+
+/// Publishes repeatedly until the test ends.
+async fn publish(port: u16, topic: &str, delay: &str) -> Process {
+    let port = port.to_string();
+    let repeat = ["--repeat", "1000000", "--repeat-delay", delay];
+    Process::builder("mosquitto_pub")
+        .args(["-p", &port, "-t", topic, "-m", "21.5", "-q", "0"])
+        .args(repeat)
+        .spawn()
+        .await
+        .unwrap()
+}
+
+/// Returns the status of the gateway in `folder`.
+async fn status(folder: &Path) -> serde_json::Value {
+    // The output is one line that is too long for `Process` to capture.
+    let status = tokio::process::Command::new(bin("weida-gateway").unwrap())
+        .args(["--config", "gateway.toml", "status", "--json"])
+        .current_dir(folder)
+        .output();
+    let mut all: serde_json::Value = serde_json::from_slice(&status.await.unwrap().stdout).unwrap();
+    all["detail"]["status"].take()
+}
+
+/// Returns the address of the named listener.
+fn address<'a>(status: &'a serde_json::Value, name: &str) -> &'a str {
+    let listeners = status["listeners"].as_array().unwrap();
+    let listener = listeners.iter().find(|listener| listener["name"] == name);
+    listener.unwrap()["address"].as_str().unwrap()
+}
+
+fn script() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/dashboard.js")
+}
+
+fn modules() -> PathBuf {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME is set")).join(".cache");
+    cache.unwrap_or_else(home).join("weida/node/node_modules")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dashboard_in_a_browser() {
+    let folder = tempfile::tempdir().unwrap();
+    let admin = free_port();
+    let broker = free_port();
+    let _mosquitto = mosquitto(folder.path(), broker).await;
+    std::fs::write(
+        folder.path().join("gateway.toml"),
+        configuration(admin, broker, free_port()),
+    )
+    .unwrap();
+    let _gateway = Process::builder(bin("weida-gateway").unwrap())
+        .args(["--config", "gateway.toml", "--log-format", "json", "run"])
+        .current_dir(folder.path())
+        .ready(Ready::Line("ready".to_owned()))
+        .ready_within(TIMEOUT)
+        .grace(Duration::from_secs(12))
+        .spawn()
+        .await
+        .unwrap();
+    let status = status(folder.path()).await;
+    let key = status["fingerprint"].as_str().unwrap();
+    let readings = format!("weida://{key}@{}/readings", address(&status, "weida"));
+    let _reader = Process::builder(bin("weida").unwrap())
+        .args(["sub", "--identity", "reader.pem", &readings])
+        .current_dir(folder.path())
+        .spawn()
+        .await
+        .unwrap();
+    let (_, devices) = address(&status, "devices").rsplit_once(':').unwrap();
+    let _device = Process::builder("mosquitto_sub")
+        .args([
+            "-p", devices, "-i", "press-7", "-t", "cmd/#", "-t", "secret/#",
+        ])
+        .spawn()
+        .await
+        .unwrap();
+    // The broker rejects this message, which makes it a dead letter.
+    let _report = Process::builder("mosquitto_pub")
+        .args([
+            "-p", devices, "-V", "5", "-t", "locked/7", "-m", "jammed", "-q", "1",
+        ])
+        .spawn()
+        .await
+        .unwrap();
+    let _commands = publish(broker, "cmd/7/open", "0.1").await;
+    let _sensors = publish(broker, "plant/7/temp", "0.01").await;
+    // These messages lack the header for their name, so the dashboard must show them as dropped.
+    let _lost = publish(broker, "archive/7", "0.2").await;
+
+    let demo = Process::builder(bin("weida-gateway").unwrap())
+        .args(["quickstart", "--demo", "--json", "--mqtt", "127.0.0.1:0"])
+        .args(["--weida", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
+        .current_dir(folder.path())
+        .spawn()
+        .await
+        .unwrap();
+    let line = demo.wait_for_line("\"schema\"", TIMEOUT).await.unwrap();
+    let addresses: serde_json::Value = serde_json::from_str(&line).unwrap();
+
+    let mut browser = Process::builder("node")
+        .arg(script())
+        .args([&format!("http://127.0.0.1:{admin}"), TOKEN])
+        .arg(addresses["admin"].as_str().unwrap())
+        .env("NODE_PATH", modules())
+        .spawn()
+        .await
+        .unwrap();
+    let exit = browser.wait(BROWSER_TIMEOUT).await.unwrap();
+    let stdout = browser.stdout().join("\n");
+    let stderr = browser.stderr().join("\n");
+    assert_eq!(
+        exit.and_then(|status| status.code()),
+        Some(0),
+        "{stdout}\n{stderr}"
+    );
+}

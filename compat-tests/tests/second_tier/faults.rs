@@ -1,0 +1,46 @@
+//! Black-box fault tests of the delivery guarantees in `docs/delivery.md`.
+//!
+//! Producers send numbered messages through real gateways and brokers while a seeded [`driver`]
+//! injects faults. A *flow* is the messages of one producer on one topic. The driver checks the
+//! same invariants for every deployment:
+//!
+//! - A message that was acknowledged to its producer arrives, or is a dead letter.
+//! - The first copies of a flow's messages arrive in order.
+//! - No message arrives twice until a connection is lost.
+//! - Only poison messages and those of a removed route become dead letters, since no destination
+//!   here rejects anything.
+//! - A fault stalls only the flows that it affects, and all flows recover.
+//! - The counters of every route balance.
+//!
+//! The faults include restarts of the brokers. Setting `WEIDA_LONG` adds kills of RabbitMQ and
+//! the Java brokers, and outages that outlast every default timer.
+//!
+//! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
+//! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
+//! recipe of the cookbook by number.
+
+mod broker;
+mod consumer;
+mod cookbook;
+mod deployment;
+mod driver;
+mod flow;
+mod gateway;
+#[expect(dead_code, reason = "shared with the scenario tests")]
+#[path = "../shared/harness.rs"]
+mod harness;
+mod http;
+#[expect(dead_code, reason = "shared with the Java tests")]
+#[path = "java/peers.rs"]
+mod java;
+mod kafka;
+#[path = "kafka/cluster.rs"]
+mod kafka_cluster;
+mod pairs;
+mod producer;
+#[expect(dead_code, reason = "shared with the AMQP tests")]
+#[path = "amqp/rabbit.rs"]
+mod rabbit;
+mod soak;
+
+type TestResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

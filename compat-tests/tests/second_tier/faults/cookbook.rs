@@ -1,0 +1,340 @@
+//! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, with only its
+//! addresses, logins and TLS changed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use serde_json::json;
+use weida::ServerTls;
+use weida_testkit::{NatsServer, NatsVersion, bin, free_address};
+use weida_zmq::{Security, curve_keypair, z85};
+
+use crate::faults::consumer::{Consumer, jetstream};
+use crate::faults::deployment::Deployment;
+use crate::faults::driver;
+use crate::faults::flow::Guarantee::{AtLeastOnce, AtMostOnce};
+use crate::faults::flow::MessageSeries;
+use crate::faults::gateway::Gateway;
+use crate::faults::harness::{report, run_command};
+use crate::faults::producer::{LOGIN, Producer};
+use crate::faults::rabbit::Rabbit;
+
+/// The brokers that all recipes share.
+#[derive(Clone, Copy)]
+struct Servers {
+    nats: SocketAddr,
+    rabbit: SocketAddr,
+}
+
+/// A recipe that is ready to run.
+struct Recipe {
+    deployment: Deployment,
+    /// The address of each listener and broker, by its name in the recipe.
+    addresses: BTreeMap<String, SocketAddr>,
+    /// The bind address and TLS identity of the plain weida peer.
+    peer: Option<(SocketAddr, ServerTls)>,
+}
+
+impl Recipe {
+    /// Sets up one gateway for each configuration. The first one may connect to the second.
+    async fn new(configs: &[&str], servers: Servers) -> Self {
+        let mut recipe = Self {
+            deployment: Deployment::new(),
+            addresses: BTreeMap::new(),
+            peer: None,
+        };
+        for name in &["gateway", "hub"][..configs.len()] {
+            let gateway = Gateway::new(recipe.deployment.dir.path(), name);
+            gateway.write_file("rabbitmq.password", "guest");
+            gateway.write_file("nats.password", "unused");
+            gateway.write_file("webhook.token", "unused");
+            recipe.deployment.gateways.push(gateway);
+        }
+        for (index, config) in configs.iter().enumerate().rev() {
+            let config = recipe.localize(config, servers).await;
+            recipe.deployment.gateways[index].configure(&config);
+        }
+        recipe
+    }
+
+    /// Replaces the addresses, keys and logins of a configuration with those of the test.
+    async fn localize(&mut self, config: &str, servers: Servers) -> String {
+        let mut name = "";
+        let mut protocol = "";
+        let mut lines = Vec::new();
+        for line in config.lines() {
+            let key = line.split(' ').next().unwrap();
+            let value = line.split('"').nth(1).unwrap_or_default();
+            lines.push(match key {
+                "name" | "protocol" => {
+                    *(if key == "name" {
+                        &mut name
+                    } else {
+                        &mut protocol
+                    }) = value;
+                    line.to_owned()
+                }
+                "tls" => continue,
+                "username" if protocol == "amqp" => "username = 'guest'".to_owned(),
+                "bind" => {
+                    let address = free_address();
+                    self.addresses.insert(name.to_owned(), address);
+                    let scheme = if protocol == "zmq" { "tcp://" } else { "" };
+                    format!("bind = '{scheme}{address}'")
+                }
+                "url" => {
+                    let scheme = value.split_once("://").unwrap().0;
+                    let address;
+                    (protocol, address) = match scheme {
+                        "mqtt" | "mqtts" => ("mqtt", self.deployment.mosquitto(name).await),
+                        "nats" | "tls" => ("nats", servers.nats),
+                        "amqp" | "amqps" => ("amqp", servers.rabbit),
+                        "tcp" => ("tcp", free_address()),
+                        "http" | "https" => ("http", free_address()),
+                        _ => panic!("no broker for {scheme}"),
+                    };
+                    self.addresses.insert(name.to_owned(), address);
+                    let proxy = self.deployment.tcp_proxy(name, address).await;
+                    format!("url = '{protocol}://{proxy}'")
+                }
+                "principals" if value.starts_with("peer:sha256:") => {
+                    format!(
+                        "principals = ['peer:{}']",
+                        self.deployment.gateways[0].fingerprint
+                    )
+                }
+                "from" | "to" if value.starts_with("weida://") => {
+                    let (_, path) = value.rsplit_once('/').unwrap();
+                    line.replace(value, &format!("{}/{path}", self.remote_url().await))
+                }
+                _ => line.to_owned(),
+            });
+        }
+        lines.join("\n")
+    }
+
+    /// Returns the URL of the second gateway, or else that of a plain weida peer.
+    async fn remote_url(&mut self) -> String {
+        if let Some(hub) = self.deployment.gateways.get(1) {
+            let key = hub.fingerprint.clone();
+            let address = self.addresses["weida"];
+            return self.deployment.weida_proxy("hub", &key, address).await;
+        }
+        let (url, address, tls) = self.deployment.weida_peer("peer").await;
+        self.peer = Some((address, tls));
+        url
+    }
+
+    /// Starts the producers and consumers that the recipe's text describes.
+    async fn add_clients(self, number: u32) -> Deployment {
+        let Self {
+            mut deployment,
+            addresses,
+            peer,
+        } = self;
+        let gateway = &deployment.gateways[0];
+        let address_of = |name: &str| addresses[name];
+        let url = |path: &str| {
+            format!(
+                "weida://{}@{}{path}",
+                gateway.fingerprint,
+                address_of("weida")
+            )
+        };
+        let reading = |broker: &str| Producer::Mqtt(address_of(broker), "plant/7/temp".to_owned());
+        let flow = |guarantee| MessageSeries::new("flow", guarantee);
+        let (flow, producer, consumer) = match number {
+            1 => (
+                flow(AtMostOnce).unordered(),
+                reading("mosquitto"),
+                Consumer::Subscribe(url("/readings")),
+            ),
+            2 => (
+                flow(AtLeastOnce),
+                reading("mosquitto"),
+                Consumer::Queue(address_of("rabbitmq"), "plant"),
+            ),
+            3 => (
+                flow(AtLeastOnce),
+                Producer::Push(url("/commands")),
+                Consumer::Mqtt(address_of("devices"), "cmd/#"),
+            ),
+            4 => {
+                let (server_secret, server) = curve_keypair();
+                let (secret, key) = curve_keypair();
+                gateway.write_file("curve.key", &z85::encode(server_secret.as_bytes()).unwrap());
+                gateway.write_file("curve.allowed", &z85::encode(&key.0).unwrap());
+                let (address, tls) = peer.unwrap();
+                let security = Security::CurveClient { secret, server };
+                (
+                    flow(AtMostOnce).unordered(),
+                    Producer::Publish(address, tls, "/prices", "prices.public.gold"),
+                    Consumer::Zmq(address_of("feed"), security, "prices.public."),
+                )
+            }
+            5 => (
+                flow(AtLeastOnce),
+                reading("site"),
+                Consumer::MqttSession(address_of("centre"), "site-7/#"),
+            ),
+            6 => (
+                flow(AtMostOnce),
+                Producer::Request(url("/devices")),
+                Consumer::Mqtt(address_of("devices"), "ask/#"),
+            ),
+            8 => (
+                flow(AtLeastOnce),
+                Producer::Mqtt(address_of("shop"), "orders/1".to_owned()),
+                Consumer::MqttSession(address_of("warehouse"), "orders/#"),
+            ),
+            9 => {
+                let (address, tls) = peer.unwrap();
+                (
+                    flow(AtLeastOnce).unordered(),
+                    reading("plant"),
+                    Consumer::Pull(address, tls, "/in"),
+                )
+            }
+            11 => (
+                flow(AtLeastOnce),
+                Producer::Stream(address_of("nats"), "cmd.7.open".to_owned()),
+                Consumer::Mqtt(address_of("devices"), "cmd/#"),
+            ),
+            12 => {
+                let (address, tls) = peer.unwrap();
+                let producer = Producer::Queue(address_of("rabbitmq"), "orders".to_owned());
+                (
+                    flow(AtLeastOnce).unordered(),
+                    producer,
+                    Consumer::Pull(address, tls, "/orders"),
+                )
+            }
+            13 => {
+                add_user(gateway).await;
+                let producer = Producer::Link(address_of("amqp"), "/uploads".to_owned(), true);
+                (
+                    flow(AtLeastOnce),
+                    producer,
+                    Consumer::Stream(address_of("nats"), "UPLOADS", Arc::default()),
+                )
+            }
+            14 => {
+                deployment.spawn_producer(
+                    MessageSeries::new("script", AtMostOnce),
+                    Producer::Zmq(address_of("script"), "script.temp"),
+                );
+                deployment.spawn_broker_consumer(
+                    "broker",
+                    Consumer::Mqtt(address_of("mosquitto"), "script/#"),
+                );
+                (
+                    flow(AtMostOnce),
+                    reading("mosquitto"),
+                    Consumer::Zmq(address_of("feed"), Security::Null, ""),
+                )
+            }
+            18 => (
+                flow(AtLeastOnce),
+                reading("mosquitto"),
+                Consumer::Http(address_of("hook")),
+            ),
+            19 => {
+                add_user(gateway).await;
+                (
+                    flow(AtLeastOnce),
+                    Producer::Http(address_of("web"), format!("/plant/{}/temp", LOGIN.0)),
+                    Consumer::MqttSession(address_of("mosquitto"), "plant/#"),
+                )
+            }
+            20 => {
+                deployment.kills_all_in_outage = true;
+                (
+                    flow(AtLeastOnce),
+                    Producer::Mqtt(address_of("centre"), "site-7/cmd/valve".to_owned()),
+                    Consumer::MqttSession(address_of("site"), "cmd/#"),
+                )
+            }
+            _ => panic!("recipe {number} needs a producer and a consumer in this test"),
+        };
+        deployment.spawn_producer(flow, producer);
+        match number {
+            2 | 5 | 8 | 13 | 19 | 20 => deployment.spawn_broker_consumer("broker", consumer),
+            _ => deployment.spawn_gateway_consumer("consumer", consumer),
+        }
+        deployment
+    }
+}
+
+/// Creates the password file of a gateway, with [`LOGIN`].
+async fn add_user(gateway: &Gateway) {
+    let file = gateway.dir.join("passwd");
+    let (user, password) = LOGIN;
+    let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
+    let program = bin("weida-gateway").unwrap();
+    let (code, _, stderr) = run_command(program, &arguments, password.as_bytes()).await;
+    assert_eq!(code, Some(0), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_recipe_keeps_its_guarantees_under_faults() {
+    let (nats, rabbit) = tokio::join!(NatsServer::start(NatsVersion::Current), Rabbit::start());
+    let servers = Servers {
+        nats: ([127, 0, 0, 1], nats.port).into(),
+        rabbit: ([127, 0, 0, 1], rabbit.port).into(),
+    };
+    let nats_client = async_nats::connect(nats.url()).await.unwrap();
+    let stream = json!({ "name": "UPLOADS", "subjects": ["uploads.>"] });
+    jetstream(&nats_client, "STREAM.CREATE.UPLOADS", stream)
+        .await
+        .unwrap();
+    let rabbit_client = rabbit.client().await;
+    for queue in ["plant", "orders"] {
+        rabbit_client.queue(queue).await;
+    }
+
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let seed = driver::seed();
+    let only = std::env::var("WEIDA_RECIPE").ok();
+    let mut runs = Vec::new();
+    for section in page
+        .split("\n## ")
+        .filter(|text| text.contains("[[route]]"))
+        // `compat-tests/tests/second_tier/kafka/routes.rs` runs these.
+        .filter(|text| !text.contains("kafka.example"))
+        // These need JSON payloads. `gateway/tests/config/expressions.rs` runs them.
+        .filter(|text| !text.contains("weida-gateway routes test"))
+        // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
+        .filter(|text| !text.contains("artemis.example"))
+        // `compat-tests/tests/second_tier/http.rs` runs these.
+        .filter(|text| {
+            let hosts = ["influxdb.example", "elasticsearch.example", "proxy.example"];
+            !hosts.iter().any(|host| text.contains(host))
+        })
+    {
+        let (number, _) = section.split_once('.').unwrap();
+        if only.as_ref().is_some_and(|only| only != number) {
+            continue;
+        }
+        let blocks = section.split("```toml\n").skip(1);
+        let configs: Vec<_> = blocks
+            .map(|rest| rest.split_once("```").unwrap().0)
+            .collect();
+        let recipe = Recipe::new(&configs, servers).await;
+        let deployment = recipe.add_clients(number.parse().unwrap()).await;
+        runs.push(async move { (number, driver::run(deployment, None, seed, 1).await) });
+    }
+    assert!(!runs.is_empty(), "no recipe was found");
+    let mut failures = Vec::new();
+    for (number, result) in join_all(runs).await {
+        match result {
+            Ok(summary) => report(&format!("faults over recipe {number}"), &summary),
+            Err(failure) => failures.push(format!("{failure} WEIDA_RECIPE={number}")),
+        }
+    }
+    // The brokers would print their logs if they were dropped by the panic.
+    drop((nats, rabbit));
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}

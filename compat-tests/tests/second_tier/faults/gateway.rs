@@ -1,0 +1,156 @@
+//! A gateway process that keeps its directory, key and ports across restarts.
+
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use weida::Identity;
+use weida_testkit::{Process, Ready, Signal, bin, free_address};
+
+use crate::faults::TestResult;
+use crate::faults::harness::TIMEOUT;
+
+const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
+
+pub(crate) struct Gateway {
+    pub(crate) name: String,
+    pub(crate) fingerprint: String,
+    pub(crate) dir: PathBuf,
+    admin: SocketAddr,
+    process: Option<Process>,
+}
+
+impl Gateway {
+    /// Prepares a directory below `parent`. The gateway is not started.
+    pub(crate) fn new(parent: &Path, name: &str) -> Self {
+        let identity = Identity::generate().unwrap();
+        let gateway = Self {
+            name: name.to_owned(),
+            fingerprint: identity.fingerprint().unwrap().to_string(),
+            dir: parent.join(name),
+            admin: free_address(),
+            process: None,
+        };
+        std::fs::create_dir(&gateway.dir).unwrap();
+        gateway.write_file("identity.key", &identity.to_pem().unwrap());
+        gateway.write_file("admin.token", TOKEN);
+        gateway
+    }
+
+    pub(crate) fn write_file(&self, name: &str, text: &str) {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let mut file = options.open(self.dir.join(name)).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+    }
+
+    /// Writes the configuration file, adding only what the test needs to observe the gateway.
+    pub(crate) fn configure(&self, config: &str) {
+        let text = format!(
+            "{config}\n[identity]\nkey_file = 'identity.key'\n[store]\nmin_free_disk = '0B'\n\
+             [admin]\nbind = '{}'\ntoken_file = 'admin.token'\n",
+            self.admin
+        );
+        self.write_file("gateway.toml", &text);
+    }
+
+    pub(crate) async fn start(&mut self) -> TestResult {
+        let process = Process::builder(bin("weida-gateway").unwrap())
+            .args(["--config", "gateway.toml", "run"])
+            .current_dir(&self.dir)
+            .ready(Ready::Line("ready".to_owned()))
+            .ready_within(TIMEOUT);
+        let process = process.spawn().await;
+        self.process = Some(process.map_err(|error| format!("{}: {error}", self.name))?);
+        Ok(())
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.as_ref().unwrap().pid()
+    }
+
+    pub(crate) fn signal(&mut self, signal: Signal) -> TestResult {
+        let sent = self.process.as_mut().unwrap().signal(signal);
+        sent.map_err(|error| format!("{}: {error}", self.name).into())
+    }
+
+    /// Ends the process with `signal`, and fails if it does not exit in time or has panicked.
+    pub(crate) async fn stop(&mut self, signal: Signal) -> TestResult {
+        self.signal(signal)?;
+        let exited = self.process.as_mut().unwrap().wait(TIMEOUT).await.unwrap();
+        let log = self.save_log();
+        if exited.is_none() {
+            return Err(format!("{} did not exit within {TIMEOUT:?}", self.name).into());
+        }
+        match log.iter().find(|line| line.contains("panicked")) {
+            Some(line) => Err(format!("{}: {line}", self.name).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Kills the process if it runs, appends its output to `gateway.log` and returns the output.
+    pub(crate) fn save_log(&mut self) -> Vec<String> {
+        let Some(mut process) = self.process.take() else {
+            return Vec::new();
+        };
+        if process.is_running() {
+            process.kill().unwrap();
+        }
+        let lines = [process.stdout(), process.stderr()].concat();
+        let path = self.dir.join("gateway.log");
+        let log = OpenOptions::new().append(true).create(true).open(path);
+        writeln!(log.unwrap(), "{}\n", lines.join("\n")).unwrap();
+        lines
+    }
+
+    /// Calls the admin API. `path` follows `/api/v1/`.
+    pub(crate) async fn api(&self, method: &str, path: &str) -> TestResult<Value> {
+        let response = timeout(TIMEOUT, self.call(method, path)).await;
+        let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        response.map_err(|error| format!("{}: {method} {path}: {error}", self.name).into())
+    }
+
+    /// Reloads the configuration. The gateway times out reading it after 10 s, which a busy machine
+    /// can exceed, so that error is retried.
+    pub(crate) async fn reload(&self) -> TestResult {
+        let mut retries = 0;
+        loop {
+            match self.api("POST", "reload").await {
+                Err(error) if error.to_string().contains("reload timed out") && retries < 3 => {
+                    retries += 1
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Returns the first page of a list of the admin API.
+    pub(crate) async fn list(&self, query: &str) -> TestResult<Vec<Value>> {
+        let page = self.api("GET", &format!("{query}limit=1000")).await?;
+        Ok(page["items"].as_array().unwrap().clone())
+    }
+
+    async fn call(&self, method: &str, path: &str) -> TestResult<Value> {
+        let mut stream = TcpStream::connect(self.admin).await?;
+        let request = format!(
+            "{method} /api/v1/{path} HTTP/1.0\r\nHost: {}\r\nAuthorization: Bearer {TOKEN}\r\n\
+             Content-Length: 0\r\n\r\n",
+            self.admin
+        );
+        stream.write_all(request.as_bytes()).await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        match response.split_once("\r\n\r\n") {
+            Some((head, body)) if head.get(9..10) == Some("2") => {
+                Ok(serde_json::from_str(body).unwrap_or_default())
+            }
+            _ => Err(response.into()),
+        }
+    }
+}

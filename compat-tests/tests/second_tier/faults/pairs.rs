@@ -1,0 +1,633 @@
+//! Runs the fault tests on one gateway with a route for every pair of source and destination. An
+//! at-least-once pair has two routes: one with `overflow = "block"` and one with
+//! `overflow = "spill"`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
+use serde_json::json;
+use weida_testkit::{NatsServer, NatsVersion, free_address};
+
+use crate::faults::broker::Broker;
+use crate::faults::consumer::{Consumer, jetstream};
+use crate::faults::deployment::{Deployment, Link};
+use crate::faults::driver;
+use crate::faults::flow::{Guarantee, MessageSeries};
+use crate::faults::gateway::Gateway;
+use crate::faults::harness::{is_long, report};
+use crate::faults::java::{Artemis, BrokerJ};
+use crate::faults::kafka_cluster::{Client, Kafka};
+use crate::faults::producer::Producer;
+use crate::faults::rabbit::Rabbit;
+
+/// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens
+/// a filter by replacing `LAST`.
+const SOURCES: &[(&str, &str)] = &[
+    ("listener", "listener = 'mqtt', topic = 'in/NAME/LAST'"),
+    (
+        "mosquitto",
+        "broker = 'mosquitto-in', topic = 'in/NAME/LAST'",
+    ),
+    (
+        "nats",
+        "broker = 'nats', stream = 'in', consumer = 'NAME', subject = 'in.NAME.LAST', \
+         provision = 'ensure'",
+    ),
+    ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
+    ("rabbit10", "broker = 'rabbit10', address = '/queues/NAME'"),
+    ("weida", "weida = '/NAME', pattern = 'pull'"),
+    (
+        "feed",
+        "weida = 'HUB/feed', subscription = 'NAME', topic = 'NAME'",
+    ),
+    ("amqp10", "listener = 'amqp10', address = 'in-NAME'"),
+    ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
+    ("zmq", "socket = 'NAME'"),
+    ("post", "listener = 'post', topic = 'in/NAME/LAST'"),
+    ("artemis", "broker = 'artemis', queue = 'NAME'"),
+    ("qpid", "broker = 'qpid', queue = 'NAME'"),
+    ("artemis5", "broker = 'artemis5', topic = 'in/NAME/LAST'"),
+    ("rabbit5", "broker = 'rabbit5', topic = 'in/NAME/LAST'"),
+    ("kafka", "broker = 'kafka', topic = 'NAME', group = 'NAME'"),
+];
+
+/// The name and `to` of each destination. Its link and its consumer have the same name.
+const DESTINATIONS: &[(&str, &str)] = &[
+    ("mosquitto", "broker = 'mosquitto', topic = 'out/NAME'"),
+    (
+        "nats",
+        "broker = 'nats', subject = 'out.NAME', expect_stream = 'out'",
+    ),
+    ("rabbit", "broker = 'rabbit', exchange = '', topic = 'out'"),
+    ("rabbit10", "broker = 'rabbit10', address = '/queues/out10'"),
+    ("hub", "weida = 'HUB/in', pattern = 'push'"),
+    ("peer", "weida = 'PEER/in', pattern = 'push'"),
+    ("queue", "weida = '/queue', pattern = 'queue'"),
+    ("session", "listener = 'mqtt', topic = 'session/NAME'"),
+    ("clean", "listener = 'mqtt', topic = 'clean/NAME'"),
+    ("receiver", "listener = 'amqp10', address = 'out-NAME'"),
+    ("subject", "broker = 'subject', subject = 'core.out.NAME'"),
+    ("zmq", "socket = 'zmq'"),
+    ("webhook", "broker = 'webhook', path = '/out/NAME'"),
+    ("artemis", "broker = 'artemis', queue = 'results'"),
+    ("qpid", "broker = 'qpid', queue = 'results'"),
+    ("artemis5", "broker = 'artemis5', topic = 'out/NAME'"),
+    ("rabbit5", "broker = 'rabbit5', topic = 'out/NAME'"),
+    ("kafka", "broker = 'kafka', topic = 'results'"),
+];
+
+/// Kafka, and further brokers for protocols that the others cover; those ending in 5 speak MQTT 5.
+/// They have a test of their own, so that neither test overloads a small machine.
+const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5", "kafka"];
+
+/// The routes of the soak test: each source and destination of the main test, and Kafka.
+const SOAK_ROUTES: &[&str] = &[
+    "listener-kafka-spill",
+    "kafka-session-block",
+    "mosquitto-nats-spill",
+    "mosquitto-rabbit-spare",
+    "nats-rabbit-block",
+    "rabbit-rabbit10-spill",
+    "rabbit10-webhook-block",
+    "post-hub-spill",
+    "feed-mosquitto-block",
+    "weida-receiver-spill",
+    "amqp10-queue-block",
+    "listener-peer-block",
+    "subject-zmq-block",
+    "zmq-subject-block",
+    "rabbit-clean-block",
+];
+
+/// The pairs that a test runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Selection {
+    Main,
+    FurtherBrokers,
+    Soak,
+}
+
+/// The sources and destinations that have no acknowledgements.
+const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
+
+/// Settings that a route edit adds.
+const TUNINGS: &[&str] = &[
+    "",
+    "max_in_flight = 7",
+    "buffer = { messages = 5 }",
+    "rate_limit = { per_second = 200 }",
+];
+
+/// The editable configuration of the gateway under test.
+pub(crate) struct EditableRoutes {
+    /// Everything except the routes.
+    base_config: String,
+    routes: Vec<Route>,
+}
+
+#[derive(Clone)]
+struct Route {
+    name: String,
+    source: &'static str,
+    destination: &'static str,
+    from: String,
+    to: String,
+    spills: bool,
+    has_wide_filter: bool,
+    tuning: &'static str,
+    /// How often the route has been renamed. Its ID, its flow and its ends keep `name`.
+    renames: usize,
+    /// Whether edits remove the route and add it again.
+    is_removable: bool,
+    is_removed: bool,
+}
+
+impl EditableRoutes {
+    pub(crate) fn config(&self) -> String {
+        let mut config = self.base_config.clone();
+        for route in self.routes.iter().filter(|route| !route.is_removed) {
+            let Route {
+                name, to, tuning, ..
+            } = route;
+            let last = match (route.has_wide_filter, route.source) {
+                (false, _) => "a",
+                (true, "nats") => ">",
+                (true, _) => "#",
+            };
+            let from = route.from.replace("LAST", last);
+            let overflow = if route.spills {
+                "overflow = 'spill'"
+            } else {
+                ""
+            };
+            let suffix = match route.renames {
+                0 => String::new(),
+                number => format!("_{number}"),
+            };
+            let table = format!(
+                "[[route]]\nname = 'NAME{suffix}'\nid = 'NAME'\nfrom = {{ {from} }}\n\
+                 to = {{ {to} }}\n{overflow}\n{tuning}\n"
+            );
+            config += &table.replace("NAME", name);
+        }
+        config
+    }
+
+    /// Reorders all routes, adds or removes one, and changes a few. Returns a description.
+    pub(crate) fn edit(&mut self, rng: &mut StdRng) -> String {
+        self.routes.shuffle(rng);
+        let spare = self
+            .routes
+            .iter_mut()
+            .find(|route| route.is_removable)
+            .unwrap();
+        spare.is_removed = !spare.is_removed;
+        let verb = if spare.is_removed { "remove" } else { "add" };
+        let mut edits = vec![format!("{verb} {}", spare.name)];
+        for _ in 0..8 {
+            let route = self.routes.choose_mut(rng).unwrap();
+            let edit = match rng.random_range(0..3) {
+                0 if route.from.contains("LAST") => {
+                    route.has_wide_filter = true;
+                    "widen"
+                }
+                1 if !route.is_at_most_once() => {
+                    route.spills = !route.spills;
+                    "toggle spill"
+                }
+                _ => {
+                    route.tuning = TUNINGS.choose(rng).unwrap();
+                    route.tuning
+                }
+            };
+            edits.push(format!("{}: {edit}", route.name));
+        }
+        format!("({})", edits.join(", "))
+    }
+
+    /// Renames about half of the routes, and returns their flows' names.
+    pub(crate) fn rename(&mut self, rng: &mut StdRng) -> String {
+        let mut renamed = Vec::new();
+        for route in &mut self.routes {
+            if !route.is_removed && rng.random_bool(0.5) {
+                route.renames += 1;
+                renamed.push(route.name.clone());
+            }
+        }
+        renamed.join(" ")
+    }
+
+    pub(crate) fn renames(&self) -> usize {
+        self.routes.iter().map(|route| route.renames).sum()
+    }
+
+    pub(crate) fn is_removed(&self, name: &str) -> bool {
+        let mut routes = self.routes.iter();
+        routes.any(|route| route.is_removed && route.name == name)
+    }
+
+    pub(crate) fn restore_removed(&mut self) {
+        for route in &mut self.routes {
+            route.is_removed = false;
+        }
+    }
+}
+
+/// Returns the name of a route's flow, which a rename does not change.
+pub(crate) fn flow_name(route: &str) -> &str {
+    route.split_once('_').map_or(route, |(flow, _)| flow)
+}
+
+impl Route {
+    fn is_at_most_once(&self) -> bool {
+        AT_MOST_ONCE.contains(&self.source) || AT_MOST_ONCE.contains(&self.destination)
+    }
+
+    fn flow(&self) -> MessageSeries {
+        let guarantee = match (self.source, self.destination) {
+            _ if self.is_at_most_once() => Guarantee::AtMostOnce,
+            // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
+            ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
+            ("listener" | "mosquitto" | "post" | "artemis5" | "rabbit5", "clean") => {
+                Guarantee::WhileSubscribed
+            }
+            _ => Guarantee::AtLeastOnce,
+        };
+        let mut flow = MessageSeries::new(&self.name, guarantee);
+        // Each message has its own QUIC stream, and a plain puller does not restore their order.
+        flow.ordered = self.destination != "peer";
+        // Under load, Artemis reorders messages that one MQTT client has in flight together. Two
+        // Paho clients show that too.
+        flow.ordered &= self.source != "artemis5" && self.destination != "artemis5";
+        let source = match self.source {
+            "mosquitto" => "mosquitto-in",
+            "zmq" => "zmq-in",
+            source => source,
+        };
+        flow.path = [&self.name, source, self.destination]
+            .map(str::to_owned)
+            .into();
+        if source == "feed" {
+            flow.path.insert(1, "hub".to_owned());
+        }
+        flow
+    }
+}
+
+/// Returns whether a pair belongs to the test of the further brokers, or else to the main test.
+/// Unless `WEIDA_LONG` is set, a further broker is paired only with itself and the MQTT listener.
+fn is_selected(source: &str, destination: &str, further: bool) -> bool {
+    if !(FURTHER_BROKERS.contains(&source) || FURTHER_BROKERS.contains(&destination)) {
+        // This pair has the route that edits remove.
+        return !further || (source, destination) == ("mosquitto", "rabbit");
+    }
+    further
+        && (is_long() || source == destination || source == "listener" || destination == "session")
+}
+
+fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
+    let further = selection == Selection::FurtherBrokers;
+    let mut routes = Vec::new();
+    for (source, from) in SOURCES {
+        for (destination, to) in DESTINATIONS {
+            if *source == "weida" && to.ends_with("'push'") {
+                continue;
+            }
+            if selection != Selection::Soak && !is_selected(source, destination, further) {
+                continue;
+            }
+            let mut from = from.replace("HUB", hub);
+            if *source == "nats" && !is_long() {
+                // After a kill, the server redelivers only after this time. The default is 30 s.
+                from += ", ack_wait = '5s'";
+            }
+            let route = |kind: &str| Route {
+                name: format!("{source}-{destination}-{kind}"),
+                source,
+                destination,
+                from: from.clone(),
+                to: to.replace("HUB", hub).replace("PEER", peer),
+                spills: kind == "spill",
+                has_wide_filter: false,
+                tuning: "",
+                renames: 0,
+                is_removable: kind == "spare",
+                is_removed: false,
+            };
+            let first = route("block");
+            if !first.is_at_most_once() {
+                routes.push(route("spill"));
+                if *destination == "rabbit"
+                    && from.starts_with("broker")
+                    && !FURTHER_BROKERS.contains(source)
+                {
+                    routes.push(route("spare"));
+                }
+            }
+            routes.push(first);
+        }
+    }
+    if selection == Selection::Soak {
+        routes.retain(|route| SOAK_ROUTES.contains(&&*route.name));
+        assert_eq!(routes.len(), SOAK_ROUTES.len());
+    }
+    routes
+}
+
+/// Starts Artemis and Broker-J with the queues of their routes.
+async fn start_java_brokers() -> (Artemis, BrokerJ) {
+    let queues = |broker: &str| {
+        let routes = all_routes("", "", Selection::FurtherBrokers).into_iter();
+        let names = routes
+            .filter(|route| route.source == broker)
+            .map(|route| route.name);
+        Vec::from_iter(names.chain(["results".to_owned()]))
+    };
+    let address = |name| {
+        format!("<address name='{name}'><anycast><queue name='{name}'/></anycast></address>")
+    };
+    let addresses: String = queues("artemis").into_iter().map(address).collect();
+    // With two producers, a race in Artemis lets direct deliveries overtake a queued message.
+    let additions = [
+        ("addresses", &*addresses),
+        ("acceptor", ";directDeliver=false"),
+    ];
+    let qpid_queues = queues("qpid")
+        .into_iter()
+        .map(|name| json!({ "name": name }));
+    tokio::join!(
+        Artemis::start_with(&additions),
+        BrokerJ::start(qpid_queues.collect())
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_pair_keeps_its_guarantees_under_faults() {
+    let summary = Box::pin(run_pairs(Selection::Main, 2)).await;
+    report("faults over every pair of source and destination", &summary);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn further_brokers_keep_the_guarantees_under_faults() {
+    let summary = Box::pin(run_pairs(Selection::FurtherBrokers, 1)).await;
+    report(
+        "faults at Artemis, Broker-J, Kafka and RabbitMQ's MQTT plugin",
+        &summary,
+    );
+}
+
+/// Runs all faults `rounds` times over the selected pairs, and returns a summary.
+async fn run_pairs(selection: Selection, rounds: usize) -> String {
+    let pairs = Box::pin(deploy(selection)).await;
+    let result = driver::run(pairs.deployment, Some(pairs.routes), driver::seed(), rounds).await;
+    // They would print their logs if they were dropped by the panic.
+    drop(pairs.slow_brokers);
+    result.unwrap_or_else(|failure| panic!("{failure}"))
+}
+
+/// The running brokers and clients of some pairs, and their gateways, which have not started.
+pub(crate) struct Pairs {
+    pub(crate) deployment: Deployment,
+    pub(crate) routes: EditableRoutes,
+    /// The brokers that no fault restarts.
+    pub(crate) slow_brokers: BTreeMap<String, Broker>,
+    pub(crate) listeners: Listeners,
+}
+
+/// The listeners of the gateway under test.
+pub(crate) struct Listeners {
+    pub(crate) mqtt: SocketAddr,
+    pub(crate) http: SocketAddr,
+    pub(crate) amqp10: SocketAddr,
+    /// An address that a route of the soak test reads.
+    pub(crate) amqp10_address: String,
+    /// A path that a route of the soak test reads.
+    pub(crate) weida_url: String,
+}
+
+pub(crate) async fn deploy(selection: Selection) -> Pairs {
+    let further = selection == Selection::FurtherBrokers;
+    let has_kafka = selection != Selection::Main;
+    let rabbit5 = free_address();
+    let mqtt_plugin = format!("mqtt.listeners.tcp.1 = {rabbit5}");
+    let (nats_server, rabbit_server, java_brokers, kafka) = tokio::join!(
+        NatsServer::start(NatsVersion::Current),
+        Rabbit::start_version_4_with(if further { &mqtt_plugin } else { "" }),
+        OptionFuture::from(further.then(start_java_brokers)),
+        OptionFuture::from(has_kafka.then(|| Kafka::start(1))),
+    );
+    let nats = SocketAddr::from(([127, 0, 0, 1], nats_server.port));
+    let rabbit = SocketAddr::from(([127, 0, 0, 1], rabbit_server.port));
+    let nats_client = async_nats::connect(nats_server.url()).await.unwrap();
+    for name in ["in", "out"] {
+        let config = json!({ "name": name, "subjects": [format!("{name}.>")] });
+        let api = format!("STREAM.CREATE.{name}");
+        jetstream(&nats_client, &api, config).await.unwrap();
+    }
+    let rabbit_client = rabbit_server.client().await;
+    rabbit_client.queue("out").await;
+    rabbit_client.queue("out10").await;
+
+    let mut deployment = Deployment::new();
+    (deployment.brokers).insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
+    let mut slow_brokers = BTreeMap::new();
+    slow_brokers.insert("rabbit".to_owned(), Broker::Rabbit(Box::new(rabbit_server)));
+    let mut further_addresses = BTreeMap::new();
+    if let Some((artemis, qpid)) = java_brokers {
+        let addresses = [artemis.amqp, qpid.address, artemis.mqtt, rabbit5];
+        further_addresses.extend(FURTHER_BROKERS.iter().copied().zip(addresses));
+        slow_brokers.insert("artemis".to_owned(), Broker::Artemis(Box::new(artemis)));
+        slow_brokers.insert("qpid".to_owned(), Broker::Qpid(Box::new(qpid)));
+    }
+    let mut further_brokers = String::new();
+    let mut kafka_client = None;
+    if let Some(mut kafka) = kafka {
+        let node = kafka.nodes.remove(0);
+        let relay = kafka.relays.remove(0);
+        further_brokers = format!("{{ name = 'kafka', url = 'kafka://{}' }},\n", relay.addr());
+        slow_brokers.insert("kafka".to_owned(), Broker::Kafka(Box::new(node)));
+        (deployment.links).insert("kafka".to_owned(), Link::Tcp(relay));
+        kafka.client.create("results", 3).await;
+        let reader = Consumer::Kafka(Client::new(&kafka.direct), "results");
+        deployment.spawn_broker_consumer("kafka", reader);
+        kafka_client = Some(kafka.client);
+    }
+    // They take too long to restart unless `WEIDA_LONG` is set.
+    if is_long() && selection != Selection::Soak {
+        deployment.brokers.append(&mut slow_brokers);
+    }
+    let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
+    let mosquitto = deployment.mosquitto("mosquitto").await;
+    // The main test restarts the remaining brokers.
+    if further && !is_long() {
+        slow_brokers.append(&mut deployment.brokers);
+    }
+    let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
+    let post = free_address();
+    let webhook = free_address();
+    let gateway = Gateway::new(deployment.dir.path(), "gateway");
+    let hub = Gateway::new(deployment.dir.path(), "hub");
+    let hub_url = deployment
+        .weida_proxy("hub", &hub.fingerprint, hub_weida)
+        .await;
+    let (peer_url, peer, peer_tls) = deployment.weida_peer("peer").await;
+    let to_mosquitto_in = deployment.tcp_proxy("mosquitto-in", mosquitto_in).await;
+    let to_mosquitto = deployment.tcp_proxy("mosquitto", mosquitto).await;
+    let to_nats = deployment.tcp_proxy("nats", nats).await;
+    let to_rabbit = deployment.tcp_proxy("rabbit", rabbit).await;
+    let to_rabbit10 = deployment.tcp_proxy("rabbit10", rabbit).await;
+    let to_zmq = deployment.tcp_proxy("zmq", zmq).await;
+    let to_webhook = deployment.tcp_proxy("webhook", webhook).await;
+    let to_subject = deployment.tcp_proxy("subject", nats).await;
+    for (name, address) in &further_addresses {
+        let (protocol, scheme, consumer) = if name.ends_with('5') {
+            ("mqtt", "mqtt", Consumer::MqttSession(*address, "out/#"))
+        } else {
+            ("amqp10", "amqp", Consumer::Link(*address, "results".into()))
+        };
+        let proxy = deployment.tcp_proxy(name, *address).await;
+        further_brokers += &format!(
+            "{{ name = '{name}', protocol = '{protocol}', url = '{scheme}://{proxy}' }},\n"
+        );
+        deployment.spawn_broker_consumer(name, consumer);
+    }
+
+    hub.configure(&format!(
+        "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
+         acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['*'], \
+                   subscribe = ['/feed'] }}]
+         broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
+         [gateway]
+         data_dir = 'data'
+         [[route]]
+         name = 'hub'
+         from = {{ weida = '/in', pattern = 'pull' }}
+         to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}
+         [[route]]
+         name = 'feed'
+         from = {{ weida = '/events' }}
+         to = {{ weida = '/feed', pattern = 'subscriptions' }}"
+    ));
+    let routes = all_routes(&hub_url, &peer_url, selection);
+    let mut zmq_sources = String::new();
+    for route in &routes {
+        let name = &route.name;
+        let producer = match route.source {
+            "listener" => Producer::Mqtt(mqtt, format!("in/{name}/a")),
+            "mosquitto" => Producer::Mqtt(mosquitto_in, format!("in/{name}/a")),
+            "nats" => Producer::Stream(nats, format!("in.{name}.a")),
+            "rabbit" | "rabbit10" => {
+                rabbit_client.queue(name).await;
+                Producer::Queue(rabbit, name.clone())
+            }
+            "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
+            "feed" => Producer::Push(format!("weida://{}@{hub_weida}/events", hub.fingerprint)),
+            "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
+            "subject" => Producer::Subject(nats, format!("core.in.{name}")),
+            "post" => Producer::Http(post, format!("/in/{name}/a")),
+            "artemis" | "qpid" => {
+                Producer::Link(further_addresses[route.source], name.clone(), false)
+            }
+            "artemis5" | "rabbit5" => {
+                Producer::Mqtt(further_addresses[route.source], format!("in/{name}/a"))
+            }
+            "kafka" => {
+                let client = kafka_client.clone().unwrap();
+                client.create(name, 1).await;
+                Producer::Kafka(client, name.clone())
+            }
+            "zmq" => {
+                let address = free_address();
+                zmq_sources += &format!(
+                    "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', \
+                     url = 'tcp://{address}' }},\n"
+                );
+                Producer::ZmqPush(address)
+            }
+            source => panic!("source {source} has no producer"),
+        };
+        let mut flow = route.flow();
+        if selection == Selection::Soak {
+            // A light load, which still fills several files of the store in an hour.
+            flow.interval = Duration::from_millis(1500);
+            flow.digits = 900;
+        } else if selection == Selection::Main && cfg!(debug_assertions) {
+            // At the full rate, so many flows saturate a debug gateway on two slow cores.
+            flow.interval *= 3;
+        }
+        deployment.spawn_producer(flow, producer);
+        if route.destination == "receiver" {
+            deployment
+                .spawn_gateway_consumer("receiver", Consumer::Link(amqp10, format!("out-{name}")));
+        }
+    }
+    deployment.spawn_broker_consumer("mosquitto", Consumer::MqttSession(mosquitto, "out/#"));
+    deployment.spawn_broker_consumer("hub", Consumer::MqttSession(mosquitto, "hub/#"));
+    deployment.spawn_broker_consumer("nats", Consumer::Stream(nats, "out", Arc::default()));
+    deployment.spawn_broker_consumer("subject", Consumer::Subject(nats, "core.out.>"));
+    deployment.spawn_broker_consumer("rabbit", Consumer::Queue(rabbit, "out"));
+    deployment.spawn_broker_consumer("rabbit10", Consumer::Queue(rabbit, "out10"));
+    deployment.spawn_broker_consumer("zmq", Consumer::ZmqPull(zmq));
+    deployment.spawn_gateway_consumer("webhook", Consumer::Http(webhook));
+    deployment.spawn_gateway_consumer("peer", Consumer::Pull(peer, peer_tls, "/in"));
+    let queue = format!("weida://{}@{weida}/queue", gateway.fingerprint);
+    deployment.spawn_gateway_consumer("queue", Consumer::WeidaQueue(queue));
+    deployment.spawn_gateway_consumer("session", Consumer::MqttSession(mqtt, "session/#"));
+    deployment.spawn_gateway_consumer("clean", Consumer::Mqtt(mqtt, "clean/#"));
+
+    let base_config = format!(
+        "listener = [
+           {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], \
+             anonymous_sessions = true }},
+           {{ name = 'amqp10', protocol = 'amqp10', bind = '{amqp10}', auth = ['anonymous'] }},
+           {{ name = 'weida', protocol = 'weida', bind = '{weida}' }},
+           {{ name = 'post', protocol = 'http', bind = '{post}', auth = ['anonymous'] }},
+         ]
+         acl = [
+           {{ principals = ['anonymous'], listener = 'mqtt', publish = ['#'], subscribe = ['#'] }},
+           {{ principals = ['anonymous'], listener = 'amqp10', publish = ['*'], subscribe = ['*'] }},
+           {{ principals = ['peer:*'], listener = 'weida', publish = ['*'], subscribe = ['*'] }},
+           {{ principals = ['anonymous'], listener = 'post', publish = ['#'] }},
+         ]
+         broker = [
+           {{ name = 'mosquitto-in', protocol = 'mqtt', url = 'mqtt://{to_mosquitto_in}' }},
+           {{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{to_mosquitto}' }},
+           {{ name = 'nats', protocol = 'nats', url = 'nats://{to_nats}' }},
+           {{ name = 'subject', protocol = 'nats', url = 'nats://{to_subject}' }},
+           {{ name = 'rabbit', protocol = 'amqp091', url = 'amqp://{to_rabbit}' }},
+           {{ name = 'rabbit10', protocol = 'amqp10', url = 'amqp://{to_rabbit10}' }},
+           {{ name = 'zmq', protocol = 'zmq', pattern = 'push', url = 'tcp://{to_zmq}' }},
+           {{ name = 'webhook', url = 'http://{to_webhook}' }},
+           {further_brokers}
+           {zmq_sources}
+         ]
+         [gateway]
+         data_dir = 'data'\n"
+    );
+    let routes = EditableRoutes {
+        base_config,
+        routes,
+    };
+    gateway.configure(&routes.config());
+    let key = &gateway.fingerprint;
+    let listeners = Listeners {
+        mqtt,
+        http: post,
+        amqp10,
+        amqp10_address: "in-amqp10-queue-block".to_owned(),
+        weida_url: format!("weida://{key}@{weida}/weida-receiver-spill"),
+    };
+    deployment.gateways = vec![gateway, hub];
+    Pairs {
+        deployment,
+        routes,
+        slow_brokers,
+        listeners,
+    }
+}

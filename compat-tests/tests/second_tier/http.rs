@@ -1,0 +1,7 @@
+//! Runs the cookbook's recipes for InfluxDB, Elasticsearch and forward proxies, with only their
+//! addresses changed. InfluxDB, Tinyproxy and Mosquitto are real.
+
+mod elasticsearch;
+mod harness;
+mod influxdb;
+mod proxy;

@@ -1,0 +1,40 @@
+//! Routes between brokers that have their default settings.
+
+use serde_json::json;
+
+use crate::java::harness::{Gateway, base_config};
+use crate::java::peers::{Artemis, BrokerJ, Jms};
+
+#[tokio::test]
+async fn queue_at_artemis_is_forwarded_to_broker_j() {
+    let queue = "<address name='orders'><anycast><queue name='orders'/></anycast></address>";
+    let additions = [("addresses", queue)];
+    let (artemis, broker_j, mut jms) = tokio::join!(
+        Artemis::start_with(&additions),
+        BrokerJ::start(json!([{ "name": "orders" }])),
+        Jms::start()
+    );
+    let _gateway = Gateway::run(&base_config(&format!(
+        "[[broker]]
+         name = 'artemis'
+         protocol = 'amqp10'
+         url = 'amqp://{}'
+         [[broker]]
+         name = 'qpid'
+         protocol = 'amqp10'
+         url = 'amqp://{}'
+         [[route]]
+         name = 'orders'
+         from = {{ broker = 'artemis', queue = 'orders' }}
+         to = {{ broker = 'qpid', queue = 'orders' }}",
+        artemis.amqp, broker_j.address
+    )))
+    .await;
+    jms.connect(artemis.amqp).await;
+    jms.run(&["send", "queue:orders", "one", "region=eu"]).await;
+    jms.connect(broker_j.address).await;
+    jms.run(&["consumer", "orders", "queue:orders"]).await;
+    let message = jms.receive("orders").await;
+    assert_eq!(message[0], "one");
+    assert!(message.contains(&"region=eu".to_owned()), "{message:?}");
+}

@@ -1,0 +1,267 @@
+//! A source broker with numbered messages, a JetStream destination, and the workers between them.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep, timeout};
+use weida_testkit::{NatsServer, NatsVersion, Process, bin, free_port};
+
+use crate::workers::harness::{
+    GENERATION, Gateway, TIMEOUT, base_config, http_get, reload, run_command,
+};
+use crate::workers::kafka::Kafka;
+use crate::workers::mosquitto;
+use crate::workers::rabbit::{self, Rabbit};
+
+/// The time limit of each step. It covers JetStream's default `ack_wait`.
+const STEP: Duration = Duration::from_secs(90);
+/// The number of messages that are sent at once.
+pub(crate) const BATCH: usize = 30;
+
+/// The broker that divides the messages.
+pub(crate) enum Source {
+    Kafka(Box<Kafka>),
+    /// The stream `IN` at the destination's server.
+    Nats,
+    Rabbit(Box<(Rabbit, rabbit::Client)>),
+    Mqtt {
+        port: u16,
+        broker: Box<(Process, TempDir)>,
+    },
+}
+
+impl Source {
+    pub(crate) async fn kafka() -> Self {
+        let kafka = Kafka::start(1).await;
+        kafka.client.create("in", 6).await;
+        Self::Kafka(Box::new(kafka))
+    }
+
+    pub(crate) async fn rabbit() -> Self {
+        let rabbit = Rabbit::start().await;
+        let client = rabbit.client().await;
+        client.queue("in").await;
+        Self::Rabbit(Box::new((rabbit, client)))
+    }
+
+    pub(crate) async fn mqtt() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let port = free_port();
+        let settings = "allow_anonymous true\nlog_dest stderr\nlog_type unsubscribe\n";
+        let process = mosquitto::start(folder.path(), port, settings).await;
+        Self::Mqtt {
+            port,
+            broker: Box::new((process, folder)),
+        }
+    }
+
+    /// Returns how often a client of the MQTT broker has left a shared subscription.
+    pub(crate) fn unsubscribes(&self) -> usize {
+        let Self::Mqtt { broker, .. } = self else {
+            panic!("not an MQTT broker");
+        };
+        let log = broker.0.stderr();
+        log.iter().filter(|line| line.contains("$share")).count()
+    }
+}
+
+pub(crate) struct Fixture {
+    pub(crate) source: Source,
+    server: NatsServer,
+    nats: async_nats::Client,
+    arrivals: async_nats::Subscriber,
+    sent: usize,
+    /// The messages that must still arrive.
+    pub(crate) missing: BTreeSet<usize>,
+    pub(crate) arrived: BTreeSet<usize>,
+}
+
+impl Fixture {
+    pub(crate) async fn new(source: Source) -> Self {
+        let server = NatsServer::start(NatsVersion::V2_12).await;
+        let nats = async_nats::connect(server.url()).await.unwrap();
+        let arrivals = nats.subscribe("out").await.unwrap();
+        for name in ["IN", "OUT"] {
+            let stream = json!({ "name": name, "subjects": [name.to_lowercase()] });
+            let subject = format!("$JS.API.STREAM.CREATE.{name}");
+            nats.request(subject, stream.to_string().into())
+                .await
+                .unwrap();
+        }
+        Self {
+            source,
+            server,
+            nats,
+            arrivals,
+            sent: 0,
+            missing: BTreeSet::new(),
+            arrived: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn destination(&self) -> SocketAddr {
+        self.server
+            .url()
+            .trim_start_matches("nats://")
+            .parse()
+            .unwrap()
+    }
+
+    /// Returns the table of the broker `source`.
+    pub(crate) fn source_table(&self) -> String {
+        let url = match &self.source {
+            Source::Kafka(kafka) => format!("kafka://{}", kafka.direct[0]),
+            Source::Nats => self.server.url(),
+            Source::Rabbit(rabbit) => rabbit.0.url(),
+            Source::Mqtt { port, .. } => format!("mqtt://127.0.0.1:{port}"),
+        };
+        format!("[[broker]]\nname = 'source'\nurl = '{url}'\n")
+    }
+
+    /// Returns the tables of a worker whose route has these keys in `from`.
+    pub(crate) fn tables(&self, from: &str, destination: SocketAddr) -> String {
+        format!(
+            "{}[[broker]]\nname = 'sink'\nurl = 'nats://{destination}'
+             [[route]]\nname = 'work'
+             from = {{ broker = 'source', {from} }}
+             to = {{ broker = 'sink', subject = 'out', expect_stream = 'OUT' }}\n",
+            self.source_table()
+        )
+    }
+
+    /// Sends a batch, and waits until the broker has accepted it.
+    pub(crate) async fn send(&mut self) {
+        let numbers = self.sent..self.sent + BATCH;
+        self.sent = numbers.end;
+        self.missing.extend(numbers.clone());
+        let payloads = numbers.clone().map(|number| number.to_string());
+        match &self.source {
+            Source::Kafka(kafka) => {
+                let records =
+                    Vec::from_iter(payloads.map(|text| json!({ "key": text, "value": text })));
+                kafka
+                    .client
+                    .call(json!(["produce", "in", records, {}]))
+                    .await;
+            }
+            Source::Nats => {
+                for payload in payloads {
+                    self.nats.request("in", payload.into()).await.unwrap();
+                }
+            }
+            Source::Rabbit(rabbit) => rabbit.1.put_range("in", numbers).await,
+            Source::Mqtt { port, .. } => {
+                let lines = Vec::from_iter(payloads).join("\n") + "\n";
+                let arguments = ["-p", &port.to_string(), "-t", "in", "-q", "1", "-l"];
+                let (code, ..) = run_command("mosquitto_pub", &arguments, lines.as_bytes()).await;
+                assert_eq!(code, Some(0));
+            }
+        }
+    }
+
+    /// Sends batches until a metric of `worker` is above zero.
+    pub(crate) async fn send_until(&mut self, worker: &Worker, metric: &str) {
+        let deadline = Instant::now() + STEP;
+        while worker.gateway.sum(metric).await == 0.0 {
+            assert!(
+                Instant::now() < deadline,
+                "no {metric}: {}",
+                worker.api("routes/work").await
+            );
+            self.send().await;
+            sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    /// Starts a worker, and sends messages until it has delivered one.
+    pub(crate) async fn join(&mut self, tables: &str) -> Worker {
+        let worker = Worker::start(tables).await;
+        worker.wait_until_connected().await;
+        self.send_until(&worker, "route_delivered_total").await;
+        worker
+    }
+
+    /// Sends another batch, and waits until every message has arrived.
+    pub(crate) async fn expect_all(&mut self, step: &str) {
+        self.send().await;
+        while !self.missing.is_empty() {
+            let Ok(Some(message)) = timeout(STEP, self.arrivals.next()).await else {
+                panic!("{step}: {:?} of {} are missing", self.missing, self.sent);
+            };
+            let number = str::from_utf8(&message.payload).unwrap().parse().unwrap();
+            self.missing.remove(&number);
+            self.arrived.insert(number);
+        }
+    }
+}
+
+/// A gateway whose data outlives its process.
+pub(crate) struct Worker {
+    pub(crate) gateway: Gateway,
+    base: String,
+    folder: TempDir,
+}
+
+impl Worker {
+    pub(crate) async fn start(tables: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let base = base_config("[store]\nmin_free_disk = '0B'");
+        let gateway = Gateway::run_in(folder.path().into(), &format!("{base}{tables}")).await;
+        Self {
+            gateway,
+            base,
+            folder,
+        }
+    }
+
+    pub(crate) async fn start_again(&mut self, tables: &str) {
+        let config = format!("{}{tables}", self.base);
+        self.gateway = Gateway::run_in(self.folder.path().into(), &config).await;
+    }
+
+    pub(crate) async fn stop(&mut self) {
+        assert!(self.gateway.process.stop(TIMEOUT).await.unwrap().success());
+    }
+
+    /// Applies the first reload of the process.
+    pub(crate) async fn reload(&mut self, tables: &str) {
+        let config = format!("{}{tables}", self.base);
+        reload(&mut self.gateway, self.folder.path(), &config);
+        self.gateway.wait_for_metric(GENERATION, 2.0).await;
+    }
+
+    /// Runs a command, and returns its exit code and its output.
+    pub(crate) async fn command(&self, arguments: &[&str]) -> (Option<i32>, String) {
+        let mut command = tokio::process::Command::new(bin("weida-gateway").unwrap());
+        command.args(arguments).current_dir(self.folder.path());
+        let output = command.output().await.unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        (output.status.code(), text)
+    }
+
+    pub(crate) async fn retire(&self) {
+        let (code, output) = self.command(&["retire", "--timeout", "90s"]).await;
+        assert_eq!(code, Some(0), "{output}");
+    }
+
+    pub(crate) async fn api(&self, path: &str) -> Value {
+        let body = http_get(&self.gateway.admin, &format!("/api/v1/{path}")).await;
+        serde_json::from_str(&body).unwrap()
+    }
+
+    pub(crate) async fn wait_until_connected(&self) {
+        let deadline = Instant::now() + STEP;
+        loop {
+            let route = self.api("routes/work").await;
+            if route["state"] == "idle" || route["state"] == "flowing" {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{route}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
