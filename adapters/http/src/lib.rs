@@ -21,4 +21,4 @@ pub use self::config::broker::{
     BatchConfig, BatchFormat, BrokerOptions, Compression, HttpOptions, Method, SecretHeader,
     SinkConfig,
 };
-pub use self::config::listener::{SignatureConfig, SourceConfig};
+pub use self::config::listener::{ListenerOptions, SignatureConfig, SourceConfig};

@@ -27,7 +27,7 @@ pub use self::acl::{AclFilter, ClientIdGlob, ParsedAclRule};
 pub use self::broker::*;
 pub use self::listener::*;
 pub use self::route::*;
-pub use self::values::{ProxyProtocol, SessionExpiry};
+pub use self::values::SessionExpiry;
 pub use crate::codec::TopicFilter;
 
 /// The largest payload that leaves space for a topic and properties in an MQTT packet.

@@ -18,7 +18,7 @@ use weida_engine::adapter::ComponentError;
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
 use crate::broker::io::{
-    AcceptLoop, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
+    BoundListener, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
     reauthorize_retained, restore,
 };
 use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
@@ -123,7 +123,7 @@ impl MqttServer {
 /// A listener to run, and the token that closes only this listener.
 #[derive(Debug)]
 pub(super) struct ListenerTask {
-    listener: AcceptLoop<IngressRoutes>,
+    listener: BoundListener<IngressRoutes>,
     closing: CancellationToken,
 }
 

@@ -95,6 +95,8 @@ fn invalid_listener_settings_are_reported() {
     for (keys, expected) in [
         ("proxy_protocol = false", &[][..]),
         ("proxy_protocol = ['10.0.0.5']\nmqtt.websocket = {}", &[]),
+        ("proxy_protocol = ['10.0.0.0/24', 'fd00::/64']", &[]),
+        ("proxy_protocol = ['0.0.0.0/0']", &["E020"]),
         ("proxy_protocol = true", &["E005"]),
         ("max_message_bytes = '256MiB'", &["E007"]),
         (

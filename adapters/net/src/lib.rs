@@ -7,11 +7,13 @@
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
+//! | Run a listener | [`accept`] |
 //! | Accept TLS connections | [`ServerTls`] |
 //! | Read and write WebSocket frames as a byte stream | [`WebSocket`] |
 //! | Identify a TLS client | [`TlsClient`], [`ClientCertificate`] |
 //! | Validate URLs and PEM files | [`check`] |
 
+pub mod accept;
 mod certificate;
 pub mod check;
 mod dial;

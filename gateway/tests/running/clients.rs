@@ -35,6 +35,29 @@ fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
 }
 
 #[test]
+fn every_listener_takes_the_client_address_from_the_proxy_header() {
+    let sasl_plain = b"AMQP\x03\x01\0\0\0\0\0\x1b\x02\x01\0\0\0\x53\x41\xc0\x0e\x02\
+                       \xa3\x05PLAIN\xa0\x04\0a\0b";
+    let basic = b"POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic YTpi\r\n\r\n";
+    let connect = b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01b";
+    for (protocol, wrong_login) in [
+        ("amqp10", &sasl_plain[..]),
+        ("http", basic),
+        ("mqtt", connect),
+    ] {
+        let mut gateway = Gateway::new(&format!(
+            "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
+             auth = ['password']\nproxy_protocol = ['127.0.0.0/8']\n[[credential]]\nfile = 'users'"
+        ));
+        gateway.write("users", "");
+        gateway.start();
+        let mut client = dial_from(&gateway, [192, 0, 2, 7]);
+        client.0.write_all(wrong_login).unwrap();
+        wait_until(|| gateway.get("refusals").to_string().contains("192.0.2.7"));
+    }
+}
+
+#[test]
 fn protocol_violations_do_not_lock_an_address_out() {
     let gateway = Gateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
     for _ in 0..30 {

@@ -25,12 +25,11 @@ mod outgoing;
 mod pending_attach;
 mod read_buffer;
 mod registration;
-mod sessions;
 mod shared;
 mod socket;
+mod uploads;
 
 pub(crate) use accept::accept;
 pub(crate) use read_buffer::ReadBuffer;
-pub(crate) use sessions::SessionLimiter;
 pub(crate) use shared::ListenerShared;
 pub(crate) use socket::write_or_flush;

@@ -13,7 +13,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
 use weida_engine::report;
 
-use crate::config::listener::SourceConfig;
+use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::listener::server::{self, DEFAULT_MAX_SESSIONS, ListenerState, Settings};
 use crate::routes::topic::{Filter, TOPICS};
 
@@ -29,7 +29,7 @@ impl Adapter for HttpListener {
     const TITLE: &'static str = "HTTP";
 
     type Role = ListenerConfig;
-    type Options = Empty;
+    type Options = ListenerOptions;
     type Source = SourceConfig;
     type Sink = Empty;
     type Component = ListenerHandle;

@@ -1,9 +1,19 @@
-//! The HTTP keys of `route.from` at a `[[listener]]`.
+//! The HTTP keys of a `[[listener]]`, and of `route.from` at one.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
 use weida_engine::config::{OneOrMany, Secret};
+use weida_net::accept::ProxyProtocol;
+
+/// The keys that an HTTP listener adds to `[[listener]]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ListenerOptions {
+    /// The load balancers that send a PROXY header of version 1 or 2, as IP addresses or as ranges
+    /// such as `"10.0.0.0/24"`.
+    pub proxy_protocol: ProxyProtocol,
+}
 
 /// `route.from` at an HTTP listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]

@@ -19,6 +19,7 @@ use tracing::debug;
 use weida_engine::access::auth::Permit;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::TlsClient;
+use weida_net::accept::{ProxyError, admit};
 
 use super::handler;
 use super::login::Session;
@@ -49,13 +50,37 @@ pub(super) struct Connection {
 
 pub(super) async fn serve(
     listener: Arc<ListenerState>,
-    stream: TcpStream,
-    address: SocketAddr,
-    permit: Permit,
+    mut stream: TcpStream,
+    peer: SocketAddr,
     stop: CancellationToken,
 ) {
     weida_net::configure_socket(&stream);
-    let deadline = Instant::now() + listener.settings().handshake_timeout();
+    let settings = listener.settings();
+    let deadline = Instant::now() + settings.handshake_timeout();
+    let proxies = &settings.options.proxy_protocol;
+    let admitted = tokio::select! {
+        biased;
+        () = stop.cancelled() => return,
+        admitted = admit(&mut stream, peer, proxies, &listener.admission, deadline) => admitted,
+    };
+    // The settings would keep their routes alive across a reload.
+    drop(settings);
+    let client = match admitted {
+        Ok(client) => client,
+        Err(ProxyError::Closed(_)) => return,
+        Err(error) => {
+            debug!(listener = %listener.name, %peer, %error, "connection refused");
+            return listener.count_rejection(RefusedOp::Connect, RefusedCause::Malformed.as_str());
+        }
+    };
+    let address = client.address;
+    let permit = match client.permit {
+        Ok(permit) => permit,
+        Err(error) => {
+            debug!(listener = %listener.name, %address, %error, "connection refused");
+            return listener.count_rejection(RefusedOp::Connect, RefusedCause::Limit.as_str());
+        }
+    };
     let evicted = permit.evicted();
     let mut connection = Connection {
         listener,

@@ -1,25 +1,23 @@
-//! The state of a listener, and its accept loop.
+//! The state of a listener.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::net::TcpListener;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
 use weida_engine::access::acl::ParsedAclRule;
 use weida_engine::access::auth::Admission;
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
 use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
-use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp};
-use weida_engine::{ComponentContext, Principal, Rejection, RouteTable, TaskScope};
+use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedOp};
+use weida_engine::{ComponentContext, Principal, Rejection, RouteTable};
 use weida_net::ServerTls;
+use weida_net::accept::{AcceptLimits, AcceptLoop, SessionCounter, SessionLimits, SessionPermit};
 
 use super::connection;
 use super::memory::BodyMemory;
-use crate::config::listener::SourceConfig;
+use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::routes::source::RouteSource;
 use crate::routes::source::signature::SignatureVerifier;
 use crate::routes::topic::Filter;
@@ -32,8 +30,6 @@ pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
 pub(crate) const FREE_BODY_BYTES: usize = 16 << 10;
 /// The least memory for the remainders of all bodies.
 const BODY_MEMORY: usize = 64 << 20;
-/// The delay after a failed accept, which usually means that no file descriptor is left.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 fn max_body_bytes(config: &ListenerConfig) -> usize {
     config.max_message_bytes.map_or(1 << 20, Size::get)
@@ -56,6 +52,7 @@ pub(crate) fn max_memory(config: &ListenerConfig) -> u64 {
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) config: ListenerConfig,
+    pub(crate) options: ListenerOptions,
     pub(crate) acl: Vec<ParsedAclRule<Filter>>,
     pub(crate) routes: Vec<RouteSource>,
     limits: Limits,
@@ -64,7 +61,9 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn new(
-        spec: &ComponentSpec<impl Adapter<Role = ListenerConfig, Source = SourceConfig>>,
+        spec: &ComponentSpec<
+            impl Adapter<Role = ListenerConfig, Options = ListenerOptions, Source = SourceConfig>,
+        >,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let mut routes = Vec::new();
@@ -85,6 +84,7 @@ impl Settings {
         }
         Ok(Self {
             config: spec.instance().common.clone(),
+            options: spec.instance().options.clone(),
             acl: spec.acl.iter().map(ParsedAclRule::from).collect(),
             limits: spec.settings.limits.clone(),
             table: Arc::clone(&cx.routes),
@@ -112,32 +112,31 @@ pub(crate) struct ListenerState {
     /// By the first digit of the status code: up to 3, 4 and 5.
     responses: [Counter; 3],
     settings: RwLock<Arc<Settings>>,
-    admission: Arc<Admission>,
+    pub(super) admission: Arc<Admission>,
     /// The number of connections that have logged in, in total and for each principal.
-    sessions: Mutex<(usize, HashMap<Principal, usize>)>,
+    sessions: SessionCounter,
     session_gauge: Gauge,
     scope: MetricsScope,
 }
 
 /// A guard that counts a connection toward the session limits.
 #[derive(Debug)]
-pub(crate) struct SessionSlot(Arc<ListenerState>, Principal);
+pub(crate) struct SessionSlot {
+    gauge: Gauge,
+    _permit: SessionPermit,
+}
 
 impl Drop for SessionSlot {
     fn drop(&mut self) {
-        let (total, by_principal) = &mut *self.0.sessions.lock();
-        *total -= 1;
-        self.0.session_gauge.dec();
-        match by_principal.get_mut(&self.1) {
-            Some(count @ 2..) => *count -= 1,
-            _ => drop(by_principal.remove(&self.1)),
-        }
+        self.gauge.dec();
     }
 }
 
 impl ListenerState {
     pub(crate) fn new(
-        spec: &ComponentSpec<impl Adapter<Role = ListenerConfig, Source = SourceConfig>>,
+        spec: &ComponentSpec<
+            impl Adapter<Role = ListenerConfig, Options = ListenerOptions, Source = SourceConfig>,
+        >,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let name = &spec.instance().name;
@@ -157,7 +156,7 @@ impl ListenerState {
             responses: ["2xx", "4xx", "5xx"].map(responses),
             admission: Admission::new(&settings.limits),
             settings: RwLock::new(Arc::new(settings)),
-            sessions: Mutex::default(),
+            sessions: SessionCounter::default(),
             session_gauge: scope.gauge(&metrics::LISTENER_SESSIONS),
             scope,
         })
@@ -173,24 +172,21 @@ impl ListenerState {
     }
 
     /// Counts a session, unless the listener or the principal is at its limit.
-    pub(crate) fn open_session(self: &Arc<Self>, principal: &Principal) -> Option<SessionSlot> {
-        let settings = self.settings();
-        let (total, by_principal) = &mut *self.sessions.lock();
-        let principal_limit = settings.limits.max_sessions_per_principal.get();
-        let is_principal_at_limit = !principal.is_anonymous()
-            && by_principal
-                .get(principal)
-                .is_some_and(|own| *own >= principal_limit);
-        if *total >= max_sessions(&settings.config)
-            || is_principal_at_limit
-            || self.process.pressure.refuses_sessions()
-        {
+    pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionSlot> {
+        if self.process.pressure.refuses_sessions() {
             return None;
         }
-        *total += 1;
-        *by_principal.entry(principal.clone()).or_default() += 1;
+        let settings = self.settings();
+        let limits = SessionLimits {
+            total: max_sessions(&settings.config),
+            per_principal: settings.limits.max_sessions_per_principal.get(),
+        };
+        let permit = self.sessions.acquire(principal, limits)?;
         self.session_gauge.inc();
-        Some(SessionSlot(Arc::clone(self), principal.clone()))
+        Some(SessionSlot {
+            gauge: self.session_gauge.clone(),
+            _permit: permit,
+        })
     }
 
     pub(crate) fn count_response(&self, status: http::StatusCode) {
@@ -220,42 +216,18 @@ pub(crate) async fn run(
 ) -> Result<(), ComponentError> {
     let socket = TcpListener::from_std(socket)?;
     let accepted = state.scope.counter(&metrics::LISTENER_ACCEPTED);
-    let mut tasks = TaskScope::new(&shutdown, drain);
-    let mut is_failing = false;
-    loop {
-        let accept = async {
-            let retry = is_failing.then_some(ACCEPT_RETRY);
-            if let Some(delay) = retry.or_else(|| state.admission.accept_delay()) {
-                sleep(delay).await;
-            }
-            socket.accept().await
-        };
-        let result = tokio::select! {
-            biased;
-            () = shutdown.cancelled() => break,
-            Some(_) = tasks.join_next() => continue,
-            result = accept => result,
-        };
-        let was_failing = std::mem::replace(&mut is_failing, result.is_err());
-        match result {
-            Ok((stream, address)) => match state.admission.admit(Some(address.ip())) {
-                Ok(permit) => {
-                    accepted.inc();
-                    let state = Arc::clone(&state);
-                    let stop = tasks.token().clone();
-                    tasks.spawn(connection::serve(state, stream, address, permit, stop));
-                }
-                Err(error) => {
-                    debug!(listener = %state.name, %address, %error, "connection refused");
-                    state.count_rejection(RefusedOp::Connect, RefusedCause::Limit.as_str());
-                }
-            },
-            Err(_) if was_failing => {}
-            Err(error) => warn!(listener = %state.name, %error, "failed to accept a connection"),
-        }
-    }
-    drop(socket);
-    let summary = tasks.finish().await;
-    debug!(listener = %state.name, ?summary, "HTTP listener stopped");
+    let stop = shutdown.child_token();
+    let limits = || AcceptLimits::new(&state.admission, max_sessions(&state.settings().config));
+    let serve = |(stream, peer)| {
+        accepted.inc();
+        connection::serve(Arc::clone(&state), stream, peer, stop.clone())
+    };
+    let accept_loop = AcceptLoop {
+        name: &state.name,
+        stop: &stop,
+        closing: &stop,
+        drain,
+    };
+    accept_loop.run(socket, limits, serve).await?;
     Ok(())
 }

@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_engine::access::auth::PrincipalPattern;
 use weida_engine::config::{Count, GIB, HOUR, KIB, MIB, Parsed, SECOND, Size, Time, YEAR};
+use weida_net::accept::ProxyProtocol;
 
-use super::{ProxyProtocol, SessionExpiry};
+use super::SessionExpiry;
 
 /// The keys of an MQTT listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
@@ -22,7 +23,8 @@ pub struct ListenerOptions {
     /// The maximum keep-alive interval of a client.
     #[default(Time::new(1200 * SECOND))]
     pub keep_alive_max: Time<SECOND, { 65_535 * SECOND }>,
-    /// The IP addresses of load balancers that send a PROXY header of version 1 or 2.
+    /// The load balancers that send a PROXY header of version 1 or 2, as IP addresses or as ranges
+    /// such as `"10.0.0.0/24"`.
     pub proxy_protocol: ProxyProtocol,
     /// Whether different principals can use the same client ID.
     pub client_id_scope: ClientIdScope,

@@ -69,7 +69,7 @@ impl ListenerHandle {
         let closing = CancellationToken::new();
         let address = socket.addr.clone();
         let task = ListenerTask {
-            listener: io::AcceptLoop::new(Arc::clone(&state), socket, closing.clone()),
+            listener: io::BoundListener::new(Arc::clone(&state), socket, closing.clone()),
             closing: closing.clone(),
         };
         (

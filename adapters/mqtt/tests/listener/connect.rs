@@ -190,7 +190,7 @@ async fn sessions_are_bounded() {
 #[tokio::test]
 async fn connection_count_and_rate_are_limited_per_address() {
     let mut config = config();
-    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
     config.limits.max_connections_per_ip = Count::new(2);
     config.limits.new_connections_per_second_per_ip = Count::new(1000);
     let server = TestServer::with_config(config).await;
@@ -199,7 +199,7 @@ async fn connection_count_and_rate_are_limited_per_address() {
     let refused = Client::via_proxy(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     let mut config = crate::common::config();
-    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
     config.limits.new_connections_per_second_per_ip = Count::new(1);
     let server = TestServer::with_config(config).await;
     let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
@@ -250,7 +250,7 @@ async fn packets_pipelined_after_connect_are_processed() {
 #[tokio::test]
 async fn proxy_header_sets_the_client_address() {
     let mut config = config();
-    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
     config.limits.max_connections_per_ip = Count::new(1);
     let server = TestServer::with_config(config).await;
     let header = |last: u8| {

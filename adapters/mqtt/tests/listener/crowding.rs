@@ -97,7 +97,7 @@ async fn full_listener_evicts_clients_without_permission_and_then_anonymous_ones
 #[tokio::test]
 async fn connections_without_a_proxy_header_are_evicted() {
     let mut config = config();
-    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
     config.listeners[0].common.max_sessions = Some(Count::new(1));
     config.limits.max_handshakes = Count::new(4);
     let server = TestServer::with_config(config).await;

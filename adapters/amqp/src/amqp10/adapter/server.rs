@@ -15,9 +15,10 @@ use weida_engine::access::auth::Admission;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::Limits;
 use weida_net::ServerTls;
+use weida_net::accept::SessionCounter;
 
 use crate::amqp10::config::listener::{Config, DurableTerminus, strip_slash};
-use crate::amqp10::listener::{ListenerShared, SessionLimiter, accept};
+use crate::amqp10::listener::{ListenerShared, accept};
 use crate::amqp10::metrics::ListenerMetrics;
 use crate::amqp10::routes::listener::{IncomingAddress, OutgoingAddress, PendingRequests};
 use crate::amqp10::termini::TerminusRegistry;
@@ -77,7 +78,7 @@ impl Server {
             attachments: Arc::default(),
             termini,
             admission: Admission::new(&listener.limits),
-            sessions: SessionLimiter::new(&listener),
+            sessions: SessionCounter::default(),
             acl: watch::Sender::new(config.acl),
             cx: cx.clone(),
             incoming: incoming.collect::<Result<_, _>>()?,

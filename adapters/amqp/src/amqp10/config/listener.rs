@@ -12,6 +12,7 @@ use weida_engine::adapter::RouteSpec;
 use weida_engine::config::{Count, HOUR, KIB, Limits, ListenerConfig, SECOND, Size, Time};
 use weida_engine::message::names::syntax::{MQTT, NATS};
 use weida_engine::{HeaderNames, Route};
+use weida_net::accept::ProxyProtocol;
 
 use crate::amqp10::termini::TerminusRegistry;
 
@@ -34,6 +35,9 @@ pub struct ListenerOptions {
     /// Keeps durable links of anonymous clients, although any client that knows the container ID
     /// can take them over.
     pub anonymous_sessions: bool,
+    /// The load balancers that send a PROXY header of version 1 or 2, as IP addresses or as ranges
+    /// such as `"10.0.0.0/24"`.
+    pub proxy_protocol: ProxyProtocol,
     /// Settings of the AMQP 1.0 connections.
     pub amqp: AmqpOptions,
 }

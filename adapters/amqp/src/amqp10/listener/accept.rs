@@ -1,4 +1,4 @@
-//! The listener's accept loop.
+//! Takes a new connection through the limits and TLS to its driver.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,22 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, error, info, info_span, warn};
-use weida_engine::access::auth::Permit;
+use tracing::{Instrument, Span, debug, field, info, info_span};
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
+use weida_net::accept::{AcceptLimits, AcceptLoop, admit};
 
 use super::connection::Driver;
 use super::shared::ListenerShared;
 use super::socket::without_delays;
 use crate::amqp10::metrics::CloseReason;
 use crate::error::RunError;
-
-/// The pause after an accept failed for lack of file descriptors or memory.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Accepts clients until `stop`, then gives their connections `drain` to finish. Returns the number
 /// of connections that had to be aborted.
@@ -37,79 +33,63 @@ pub(crate) async fn accept(
     let local_addr = socket.local_addr().map_err(RunError::Accept)?;
     let socket = TcpListener::from_std(socket).map_err(RunError::Accept)?;
     info!(listener = %shared.config.name, addr = %local_addr, "listening");
-    let mut connections = JoinSet::new();
-    let result = loop {
-        let next = async {
-            if let Some(delay) = shared.admission.accept_delay() {
-                sleep(delay).await;
-            }
-            socket.accept().await
-        };
-        let accepted = tokio::select! {
-            biased;
-            () = stop.cancelled() => break Ok(()),
-            Some(joined) = connections.join_next() => {
-                log_panic(&joined);
-                continue;
-            }
-            accepted = next => accepted,
-        };
-        match accepted {
-            Ok((socket, peer_addr)) => {
-                shared.metrics.accepted.inc();
-                let Ok(permit) = shared.admission.admit(Some(peer_addr.ip())) else {
-                    shared.reject_connection(peer_addr, RefusedCause::Limit, None);
-                    continue;
-                };
-                let connection = run_connection(
-                    Arc::clone(&shared),
-                    tls.clone(),
-                    (socket, peer_addr, permit),
-                    (stop.child_token(), drain),
-                );
-                let span =
-                    info_span!("connection", listener = %shared.config.name, addr = %peer_addr);
-                connections.spawn(connection.instrument(span));
-            }
-            Err(error) if is_temporary(&error) => {
-                debug!(at = %local_addr, %error, "accept failed, retrying");
-                sleep(ACCEPT_RETRY).await;
-            }
-            Err(error) => break Err(RunError::Accept(error)),
-        }
+    let name = &shared.config.name;
+    let limits = || AcceptLimits::new(&shared.admission, shared.config.max_sessions());
+    let serve = |(socket, peer)| {
+        shared.metrics.accepted.inc();
+        let stop = (stop.child_token(), drain);
+        let span = info_span!("connection", listener = %name, addr = field::Empty);
+        run_connection(Arc::clone(&shared), tls.clone(), socket, peer, stop).instrument(span)
     };
-    drop(socket);
-    stop.cancel();
-    // Slightly longer than the connections' own deadline, so that they can send `close`.
-    let deadline = Instant::now() + drain + Duration::from_secs(1);
-    let ended = async { while connections.join_next().await.is_some() {} };
-    let aborted = match timeout_at(deadline, ended).await {
-        Ok(()) => 0,
-        Err(_) => {
-            let listener = &shared.config.name;
-            let remaining = connections.len();
-            warn!(%listener, remaining, "drain timed out, closing remaining connections");
-            remaining
-        }
+    let accept_loop = AcceptLoop {
+        name,
+        stop,
+        closing: stop,
+        // Slightly longer than the connections' own deadline, so that they can send `close`.
+        drain: drain + Duration::from_secs(1),
     };
-    connections.shutdown().await;
-    result.map(|()| aborted)
+    accept_loop
+        .run(socket, limits, serve)
+        .await
+        .map_err(RunError::Accept)
 }
 
-/// Runs one connection, from the TLS handshake until it closes.
+/// Runs one connection until it closes.
 async fn run_connection(
     shared: Arc<ListenerShared>,
     tls: Option<ServerTls>,
-    (socket, peer_addr, permit): (TcpStream, SocketAddr, Permit),
+    mut socket: TcpStream,
+    peer: SocketAddr,
     stop: (CancellationToken, Duration),
 ) {
     let deadline = Instant::now() + shared.config.handshake_timeout();
+    let proxies = &shared.config.options.proxy_protocol;
+    let admitted = tokio::select! {
+        biased;
+        () = stop.0.cancelled() => return,
+        admitted = admit(&mut socket, peer, proxies, &shared.admission, deadline) => admitted,
+    };
+    let client = match admitted {
+        Ok(client) => client,
+        Err(error) => {
+            debug!(%peer, %error, "connection of a load balancer failed");
+            shared.metrics.closed(CloseReason::Handshake).inc();
+            return;
+        }
+    };
+    let peer_addr = client.address;
+    Span::current().record("addr", field::display(peer_addr));
+    let Ok(permit) = client.permit else {
+        shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+        return;
+    };
+    let room = shared.sessions.wait_for_room(shared.config.max_sessions());
     // At `max_sessions`, the connection waits among those that have not logged in.
     let has_room = tokio::select! {
         biased;
         () = stop.0.cancelled() => return,
         () = permit.evicted() => false,
-        waited = timeout_at(deadline, shared.sessions.has_room()) => waited.is_ok(),
+        waited = timeout_at(deadline, room) => waited.is_ok(),
     };
     if !has_room {
         shared.reject_connection(peer_addr, RefusedCause::Limit, None);
@@ -146,26 +126,4 @@ async fn run_connection(
         }
     };
     metrics.closed(reason).inc();
-}
-
-fn log_panic(joined: &Result<(), tokio::task::JoinError>) {
-    if let Err(error) = joined
-        && error.is_panic()
-    {
-        error!(%error, "connection task panicked");
-    }
-}
-
-/// Returns whether an accept error is transient.
-fn is_temporary(error: &io::Error) -> bool {
-    // EMFILE, ENFILE, ENOMEM and ENOBUFS have no `ErrorKind`.
-    matches!(error.raw_os_error(), Some(23 | 24 | 12 | 105))
-        || matches!(
-            error.kind(),
-            io::ErrorKind::ConnectionAborted
-                | io::ErrorKind::ConnectionReset
-                | io::ErrorKind::Interrupted
-                | io::ErrorKind::WouldBlock
-                | io::ErrorKind::TimedOut
-        )
 }

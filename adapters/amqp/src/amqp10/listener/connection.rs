@@ -23,6 +23,7 @@ use weida_engine::access::auth::{self, Identity, Permit};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
+use weida_net::accept::SessionPermit;
 
 use self::admission::Interrupt;
 use self::unrouted::UnroutedLink;
@@ -32,9 +33,9 @@ use super::outgoing::OutgoingLinks;
 use super::pending_attach::AttachTracker;
 use super::read_buffer::ReadBuffer;
 use super::registration::Registration;
-use super::sessions::SessionPermit;
 use super::shared::ListenerShared;
 use super::socket::write_or_flush;
+use super::uploads::UploadSlots;
 use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, SaslFrame};
 use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
@@ -67,7 +68,7 @@ pub(super) struct Driver<S> {
     container_id: Option<Box<str>>,
     permit: Permit,
     /// Set while the client has a permission.
-    session: Option<SessionPermit>,
+    session: Option<SessionPermit<UploadSlots>>,
     /// The principal's upload slot that the connection holds, and whether it waits for one.
     upload: Option<OwnedSemaphorePermit>,
     awaits_upload: bool,
@@ -330,7 +331,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.upload = None;
         } else if self.upload.is_none()
             && !self.awaits_upload
-            && let Some(slots) = self.session.as_ref().and_then(SessionPermit::upload_slots)
+            && let Some(UploadSlots(slots)) =
+                self.session.as_ref().and_then(SessionPermit::shared_value)
         {
             self.awaits_upload = true;
             let slot = slots.acquire_owned().map(Result::ok);

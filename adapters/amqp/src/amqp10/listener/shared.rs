@@ -9,8 +9,9 @@ use weida_engine::access::auth::{Admission, Identity};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{ComponentContext, Rejection};
+use weida_net::accept::SessionCounter;
 
-use super::sessions::SessionLimiter;
+use super::uploads::UploadSlots;
 use crate::amqp10::Permissions;
 use crate::amqp10::codec::Role;
 use crate::amqp10::config::listener::{ListenerSettings, strip_slash};
@@ -31,7 +32,7 @@ pub(crate) struct ListenerShared {
     pub(crate) cx: ComponentContext,
     pub(crate) acl: watch::Sender<Vec<AclRule>>,
     pub(crate) admission: Arc<Admission>,
-    pub(crate) sessions: SessionLimiter,
+    pub(crate) sessions: SessionCounter<UploadSlots>,
     pub(crate) incoming: Vec<Arc<IncomingAddress>>,
     pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
     /// The requests that wait for a reply from a client.

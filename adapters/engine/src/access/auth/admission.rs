@@ -149,6 +149,11 @@ impl Admission {
         victim.inspect(|victim| state.evict(*victim)).is_some()
     }
 
+    /// Returns the most connections that can be open without a permission.
+    pub fn max_evictable(&self) -> usize {
+        self.0.lock().limits.max_handshakes.get() + MAX_UNPERMITTED
+    }
+
     /// Returns how long the listener should leave new connections in the kernel's backlog.
     ///
     /// Only connections that got a permission count, so a flood does not delay other clients.

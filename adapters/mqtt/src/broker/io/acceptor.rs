@@ -10,6 +10,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tracing::warn;
 use weida_engine::adapter::InheritedSocket;
+use weida_net::accept::Accept;
 use weida_net::configure_socket;
 
 use super::stream::Stream;
@@ -67,13 +68,12 @@ impl Acceptor {
             }
         }
     }
+}
 
-    /// Accepts a connection.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    pub(super) async fn accept(&self) -> io::Result<(Stream, ClientAddr)> {
+impl Accept for Acceptor {
+    type Connection = (Stream, ClientAddr);
+
+    async fn accept(&self) -> io::Result<(Stream, ClientAddr)> {
         match self {
             Self::Tcp(listener) => {
                 let (socket, remote) = listener.accept().await?;

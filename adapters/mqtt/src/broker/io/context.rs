@@ -70,12 +70,6 @@ impl<I> ServerContext<I> {
         &self.config.options.mqtt
     }
 
-    /// Returns whether `remote` is a load balancer that sends a PROXY header.
-    pub(crate) fn is_proxy(&self, remote: ClientAddr) -> bool {
-        let proxies = &self.config.options.proxy_protocol.0;
-        matches!(remote, ClientAddr::Net(addr) if proxies.contains(&addr.ip().to_canonical()))
-    }
-
     /// Returns the listener's current context if a reload has replaced this one.
     pub(crate) fn successor(&self) -> Option<Arc<Self>> {
         if self.replaced.load(Ordering::Acquire) {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, Span, debug};
+use tracing::{Instrument, Span, debug, field};
 use weida_engine::access::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
@@ -47,23 +47,7 @@ pub(super) fn serve_connection<I: PublishHandlerFactory>(
     span: Span,
 ) -> impl Future<Output = ()> {
     let handshake = async move {
-        // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
-        let address = if server.is_proxy(remote) {
-            None
-        } else {
-            remote.ip()
-        };
-        let permit = server.admission.admit(address);
-        let handshake = Handshake::new(&server);
-        let eviction = evicted(&permit);
-        let admitted = tokio::select! {
-            biased;
-            admitted = handshake.run(stream, remote, permit, &stop) => admitted,
-            () = eviction => {
-                server.count_rejected_connect(RejectionCause::RateLimited);
-                None
-            }
-        };
+        let admitted = Handshake::new(&server).run(stream, remote, &stop).await;
         if admitted.is_none() {
             server.metrics.count_closed(CloseCause::Handshake);
         }
@@ -125,21 +109,42 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         }
     }
 
-    /// Opens the transport, reads CONNECT, and admits or refuses the client.
+    /// Counts the connection, and performs the handshake unless the connection is evicted first.
     async fn run(
+        self,
+        mut stream: Stream,
+        peer: ClientAddr,
+        stop: &CancellationToken,
+    ) -> Option<(ServedConnection<I>, AdmittedClient)> {
+        let server = self.server;
+        let (remote, permit) = transport::admit(server, &mut stream, peer, self.deadline).await?;
+        Span::current().record("addr", field::display(remote));
+        let eviction = evicted(&permit);
+        tokio::select! {
+            biased;
+            admitted = self.connect(stream, remote, permit, stop) => admitted,
+            () = eviction => {
+                server.count_rejected_connect(RejectionCause::RateLimited);
+                None
+            }
+        }
+    }
+
+    /// Opens the transport, reads CONNECT, and admits or refuses the client.
+    async fn connect(
         mut self,
         stream: Stream,
         remote: ClientAddr,
-        mut permit: Result<Permit, AdmitError>,
+        permit: Result<Permit, AdmitError>,
         stop: &CancellationToken,
     ) -> Option<(ServedConnection<I>, AdmittedClient)> {
-        let transport = timeout_at(self.deadline, self.open(stream, remote, &mut permit)).await;
+        let transport = timeout_at(self.deadline, self.open(stream, &permit)).await;
         let Ok(transport) = transport else {
             self.server
                 .count_rejected_connect(RejectionCause::Malformed);
             return None;
         };
-        let (mut stream, remote, _rejection_slot) = transport?;
+        let (mut stream, _rejection_slot) = transport?;
         self.remote = Some(remote);
         let connect = tokio::select! {
             biased;

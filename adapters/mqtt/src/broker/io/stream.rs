@@ -1,12 +1,10 @@
 //! The transport of a client connection: TCP, Unix socket, TLS or WebSocket.
 
-use std::io::{self, Cursor};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 use weida_net::WebSocket;
@@ -16,7 +14,7 @@ use weida_net::WebSocket;
 pub(crate) enum Stream {
     Plain(TcpStream),
     Unix(UnixStream),
-    Tls(Box<TlsStream<PrefixedStream>>),
+    Tls(Box<TlsStream<TcpStream>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
 }
@@ -84,13 +82,4 @@ impl AsyncWrite for Stream {
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_shutdown(cx),
         }
     }
-}
-
-/// A socket with already-read bytes put back in front.
-type PrefixedStream = Join<Chain<Cursor<Bytes>, OwnedReadHalf>, OwnedWriteHalf>;
-
-/// Returns a stream that reads `prefix` before the bytes of `socket`.
-pub(super) fn with_prefix(prefix: Bytes, socket: TcpStream) -> PrefixedStream {
-    let (read, write) = socket.into_split();
-    tokio::io::join(Cursor::new(prefix).chain(read), write)
 }

@@ -1,10 +1,9 @@
 //! Limits the sessions of one tenant, and of each of its principals.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use weida_engine::Principal;
+use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
 use crate::broker::quota::Quota;
 
@@ -12,22 +11,21 @@ use crate::broker::quota::Quota;
 #[derive(Debug)]
 pub(crate) struct SessionSlots {
     quota: Arc<Quota>,
-    /// The sessions of each principal except `anonymous`.
-    principals: Mutex<HashMap<Principal, usize>>,
+    sessions: SessionCounter,
 }
 
 /// Counts one session until it is dropped.
 #[derive(Debug)]
 pub(crate) struct SessionSlot {
     slots: Arc<SessionSlots>,
-    principal: Principal,
+    permit: SessionPermit,
 }
 
 impl SessionSlots {
     pub(crate) fn new(quota: Arc<Quota>) -> Arc<Self> {
         Arc::new(Self {
             quota,
-            principals: Mutex::default(),
+            sessions: SessionCounter::default(),
         })
     }
 
@@ -43,46 +41,33 @@ impl SessionSlots {
         max_per_principal: usize,
         force: bool,
     ) -> Option<SessionSlot> {
+        // The quota limits the total, because it is shared with other tenants.
+        let limits = SessionLimits {
+            total: usize::MAX,
+            per_principal: max_per_principal,
+        };
+        let permit = self.sessions.acquire(principal, limits)?;
         if force {
             self.quota.add(1);
         } else if !self.quota.try_add(1) {
             return None;
         }
-        let slot = SessionSlot {
+        Some(SessionSlot {
             slots: Arc::clone(self),
-            principal: principal.clone(),
-        };
-        if principal.is_anonymous() {
-            return Some(slot);
-        }
-        let mut principals = self.principals.lock();
-        let sessions = principals.entry(principal.clone()).or_default();
-        *sessions += 1;
-        let is_allowed = *sessions <= max_per_principal;
-        drop(principals);
-        is_allowed.then_some(slot)
+            permit,
+        })
     }
 }
 
 impl SessionSlot {
     /// Returns whether this is an anonymous session among `slots`.
     pub(super) fn is_anonymous_in(&self, slots: &Arc<SessionSlots>) -> bool {
-        self.principal.is_anonymous() && Arc::ptr_eq(&self.slots, slots)
+        self.permit.principal().is_anonymous() && Arc::ptr_eq(&self.slots, slots)
     }
 }
 
 impl Drop for SessionSlot {
     fn drop(&mut self) {
         self.slots.quota.sub(1);
-        if self.principal.is_anonymous() {
-            return;
-        }
-        let mut principals = self.slots.principals.lock();
-        if let Some(sessions) = principals.get_mut(&self.principal) {
-            *sessions -= 1;
-            if *sessions == 0 {
-                principals.remove(&self.principal);
-            }
-        }
     }
 }

@@ -10,6 +10,7 @@ use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{SessionRef, Untrusted};
 use weida_net::CertificateRejected;
+use weida_net::accept::SessionLimits;
 
 use super::Driver;
 use crate::amqp10::ClientIdentity;
@@ -162,7 +163,12 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if !has_permission {
             self.session = None;
         } else if self.session.is_none() {
-            self.session = self.shared.sessions.acquire(client.principal());
+            let config = &self.shared.config;
+            let limits = SessionLimits {
+                total: config.max_sessions(),
+                per_principal: config.options.amqp.max_connections_per_principal.get(),
+            };
+            self.session = self.shared.sessions.acquire(client.principal(), limits);
             if self.session.is_none() {
                 return self.reject_over_limit("too many connections for this user or listener");
             }

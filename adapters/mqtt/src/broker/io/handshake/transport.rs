@@ -1,19 +1,19 @@
 //! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tracing::{Span, field, info};
+use tracing::info;
 use weida_engine::access::auth::{AdmitError, Permit};
 use weida_net::ServerTls;
+use weida_net::accept::{self, ProxyError};
 
+use super::super::context::ServerContext;
 use super::super::handler::PublishHandlerFactory;
-use super::super::proxy;
 use super::super::rejection::ConnectRejection;
-use super::super::stream::{Stream, with_prefix};
+use super::super::stream::Stream;
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::broker::auth::ClientAddr;
@@ -21,30 +21,37 @@ use crate::codec::{Connect, ReasonCode};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
 
+/// Returns the client's address and the result of its limits, or `None` if a load balancer names no
+/// client.
+pub(super) async fn admit<I: PublishHandlerFactory>(
+    server: &ServerContext<I>,
+    stream: &mut Stream,
+    peer: ClientAddr,
+    deadline: Instant,
+) -> Option<(ClientAddr, Result<Permit, AdmitError>)> {
+    let (Stream::Plain(socket), ClientAddr::Net(address)) = (stream, peer) else {
+        return Some((peer, server.admission.admit(None)));
+    };
+    let proxies = &server.config.options.proxy_protocol;
+    let cause = match accept::admit(socket, address, proxies, &server.admission, deadline).await {
+        Ok(client) => return Some((ClientAddr::Net(client.address), client.permit)),
+        Err(ProxyError::Closed(_)) => return None,
+        Err(ProxyError::Malformed | ProxyError::TimedOut) => RejectionCause::Malformed,
+        Err(ProxyError::Evicted) => RejectionCause::RateLimited,
+    };
+    server.count_rejected_connect(cause);
+    None
+}
+
 impl<I: PublishHandlerFactory> Handshake<'_, I> {
-    /// Reads the PROXY header, applies the connection limits, and performs the TLS and WebSocket
-    /// handshakes, as configured. Returns the client's address, and for a connection without a
-    /// permit one of the few slots in which it can get a negative CONNACK.
+    /// Performs the TLS and WebSocket handshakes, as configured. For a connection without a permit,
+    /// it also returns one of the few slots in which that can get a negative CONNACK.
     pub(super) async fn open(
         &mut self,
         mut stream: Stream,
-        mut remote: ClientAddr,
-        permit: &mut Result<Permit, AdmitError>,
-    ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
+        permit: &Result<Permit, AdmitError>,
+    ) -> Option<(Stream, Option<OwnedSemaphorePermit>)> {
         let server = self.server;
-        if let ClientAddr::Net(balancer) = remote
-            && server.is_proxy(remote)
-        {
-            stream.enable_quickack();
-            let client = self.read_proxy_header(&mut stream, balancer).await?;
-            remote = ClientAddr::Net(client);
-            Span::current().record("addr", field::display(remote));
-            let mut permits = permit.iter();
-            let result = permits.try_for_each(|permit| permit.set_address(client.ip()));
-            if let Err(error) = result {
-                *permit = Err(error);
-            }
-        }
         let mut rejection_slot = None;
         if let Err(error) = permit {
             // Without TLS, a few rejected connections get a reason code. The rest are closed.
@@ -59,7 +66,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             // Boxed, because these handshakes need more memory than all other steps.
             stream = Box::pin(self.upgrade_transport(stream)).await?;
         }
-        Some((stream, remote, rejection_slot))
+        Some((stream, rejection_slot))
     }
 
     /// Performs the TLS and WebSocket handshakes, if configured.
@@ -81,37 +88,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         Some(stream)
     }
 
-    async fn read_proxy_header(
-        &mut self,
-        stream: &mut Stream,
-        remote: SocketAddr,
-    ) -> Option<SocketAddr> {
-        loop {
-            match proxy::parse(&mut self.read.bytes) {
-                proxy::ProxyHeader::Client(client) => return Some(client),
-                proxy::ProxyHeader::Local => return Some(remote),
-                proxy::ProxyHeader::Malformed => {
-                    self.server
-                        .count_rejected_connect(RejectionCause::Malformed);
-                    return None;
-                }
-                proxy::ProxyHeader::NeedMore(_) => {
-                    let result = poll_fn(|cx| self.read.poll_fill(stream, cx)).await;
-                    if !matches!(result, Ok(1..)) {
-                        return None;
-                    }
-                }
-            }
-        }
-    }
-
     async fn accept_tls(&mut self, tls: &ServerTls, stream: Stream) -> Option<Stream> {
         let Stream::Plain(socket) = stream else {
             return None;
         };
-        // Buffered bytes after the PROXY header are the start of the TLS handshake.
-        let early = self.read.bytes.split().freeze();
-        match tls.accept(with_prefix(early, socket)).await {
+        match tls.accept(socket).await {
             Ok((tls, client)) => {
                 self.tls = Some(Box::new(client));
                 Some(Stream::Tls(Box::new(tls)))

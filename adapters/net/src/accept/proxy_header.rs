@@ -16,7 +16,7 @@ const MAX_LINE_BYTES: usize = 107;
 
 /// The result of parsing a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProxyHeader {
+pub(super) enum ProxyHeader {
     /// At least this many more bytes are needed.
     NeedMore(usize),
     /// The header was consumed and names this client.
@@ -28,7 +28,7 @@ pub(crate) enum ProxyHeader {
 }
 
 /// Parses a header at the front of `bytes`, and removes it if it is complete.
-pub(crate) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
+pub(super) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
     match bytes.first() {
         Some(b'P') => parse_v1(bytes),
         _ => parse_v2(bytes),

@@ -1,0 +1,116 @@
+//! Limits the sessions, in total and for each principal. Connections without a session count against
+//! the listener's [`Admission`](weida_engine::access::auth::Admission) instead.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use weida_engine::Principal;
+
+/// The limits for a new session.
+#[derive(Debug, Clone, Copy)]
+pub struct SessionLimits {
+    /// The most sessions.
+    pub total: usize,
+    /// The most sessions of one principal. It does not apply to anonymous clients, which are not
+    /// one party.
+    pub per_principal: usize,
+}
+
+/// A count of open sessions. The sessions of one principal share a `T`.
+#[derive(Debug, Default)]
+pub struct SessionCounter<T = ()>(Arc<Shared<T>>);
+
+/// A guard that counts one session.
+#[derive(Debug)]
+pub struct SessionPermit<T = ()> {
+    shared: Arc<Shared<T>>,
+    principal: Principal,
+}
+
+#[derive(Debug, Default)]
+struct Shared<T> {
+    counts: Mutex<Counts<T>>,
+    released: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Counts<T> {
+    total: usize,
+    /// Has no entry for anonymous clients, and none with a count of zero.
+    by_principal: HashMap<Principal, (usize, T)>,
+}
+
+impl<T: Default> SessionCounter<T> {
+    /// Counts a session. Returns `None` at a limit.
+    #[must_use]
+    pub fn acquire(
+        &self,
+        principal: &Principal,
+        limits: SessionLimits,
+    ) -> Option<SessionPermit<T>> {
+        let mut counts = self.0.counts.lock();
+        if counts.total >= limits.total {
+            return None;
+        }
+        if !principal.is_anonymous() {
+            let (own, _) = counts.by_principal.entry(principal.clone()).or_default();
+            if *own >= limits.per_principal.max(1) {
+                return None;
+            }
+            *own += 1;
+        }
+        counts.total += 1;
+        Some(SessionPermit {
+            shared: Arc::clone(&self.0),
+            principal: principal.clone(),
+        })
+    }
+
+    /// Waits until fewer than `total` sessions are open.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn wait_for_room(&self, total: usize) {
+        loop {
+            let released = self.0.released.notified();
+            if self.0.counts.lock().total < total {
+                return;
+            }
+            released.await;
+        }
+    }
+}
+
+impl<T: Clone> SessionPermit<T> {
+    /// Returns the session's principal.
+    #[must_use]
+    pub const fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Returns the value that the principal's sessions share, or `None` for an anonymous client.
+    #[must_use]
+    pub fn shared_value(&self) -> Option<T> {
+        let counts = self.shared.counts.lock();
+        let (_, value) = counts.by_principal.get(&self.principal)?;
+        Some(value.clone())
+    }
+}
+
+impl<T> Drop for SessionPermit<T> {
+    fn drop(&mut self) {
+        let mut counts = self.shared.counts.lock();
+        counts.total -= 1;
+        if let Some((own, _)) = counts.by_principal.get_mut(&self.principal) {
+            *own -= 1;
+            if *own == 0 {
+                counts.by_principal.remove(&self.principal);
+            }
+        }
+        drop(counts);
+        self.shared.released.notify_waiters();
+    }
+}
