@@ -48,5 +48,5 @@ pub use stream::Stream;
 pub use tcp::set_host;
 pub use tcp::{configure_socket, connect_tcp, extend_backlog};
 pub use tls::{TlsError, certificate_expiry};
-pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget};
+pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode};
 pub use websocket::WebSocket;

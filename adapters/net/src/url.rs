@@ -3,6 +3,15 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+/// All but the unreserved characters (RFC 3986 §2.3).
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
 /// The URL schemes and default ports of one protocol.
 ///
 /// ```
@@ -240,14 +249,7 @@ impl fmt::Display for BrokerUrl {
         if !self.path.is_empty() {
             f.write_str("/")?;
         }
-        for byte in self.path.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                write!(f, "{}", char::from(byte))?
-            } else {
-                write!(f, "%{byte:02X}")?
-            }
-        }
-        Ok(())
+        f.write_str(&percent_encode(&self.path))
     }
 }
 
@@ -261,17 +263,16 @@ fn reject_extras(text: &str) -> Result<(), UrlError> {
     }
 }
 
+/// Encodes text for use in a path segment or a query value.
+#[must_use]
+pub fn percent_encode(text: &str) -> String {
+    utf8_percent_encode(text, ESCAPED).collect()
+}
+
+/// Returns `None` if an escape is malformed or the result is not UTF-8.
 pub(crate) fn percent_decode(text: &str) -> Option<String> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                u8::try_from(digit()? << 4 | digit()?).ok()?
-            }
-            byte => byte,
-        });
-    }
-    String::from_utf8(decoded).ok()
+    let decoded = percent_decode_str(text).decode_utf8().ok()?;
+    // The decoder keeps a `%` that starts no escape, whereas each escape shortens the text by two.
+    let is_well_formed = decoded.len() + 2 * text.matches('%').count() == text.len();
+    is_well_formed.then(|| decoded.into_owned())
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
+use weida_net::percent_encode;
 use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
@@ -252,15 +253,6 @@ pub(super) fn report_problem(problem: &Value) -> Exit {
         (title, detail) if detail.is_empty() => terminal::fail_with(title),
         (title, detail) => terminal::fail_with(format!("{title}: {detail}")),
     }
-}
-
-/// Encodes text for use in a path segment or a query value.
-pub(super) fn percent_encode(text: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).into(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
 }
 
 /// Returns the items of a JSON array, or none for any other value.

@@ -2,8 +2,9 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminClient, percent_encode, sanitize};
+use super::admin_client::{AdminClient, sanitize};
 use super::http::Method;
 use super::{Exit, terminal};
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use data_encoding::HEXLOWER;
 use serde_json::json;
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, percent_encode};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::tap_record::{describe, to_json};
 use super::{Exit, GlobalArgs, terminal};

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, sanitize};
 use super::http::Method;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
 

@@ -7,8 +7,9 @@ use clap::Args;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminClient, as_array, percent_encode, report_problem};
+use super::admin_client::{AdminClient, as_array, report_problem};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
 use super::{Exit, GlobalArgs, terminal};

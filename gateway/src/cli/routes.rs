@@ -2,8 +2,9 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, sanitize};
 use super::http::Method;
 use super::{Exit, GlobalArgs, dead_letter, route_test, terminal};
 

@@ -3,8 +3,9 @@
 use std::io::{self, Write as _};
 
 use clap::{Args, Subcommand};
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, as_array, percent_encode, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
 

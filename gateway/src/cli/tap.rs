@@ -5,8 +5,9 @@ use std::ops::ControlFlow;
 
 use clap::Args;
 use serde_json::Value;
+use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, percent_encode};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::tap_record::{describe, escape, to_json};
 use super::{Exit, GlobalArgs, terminal};
 

@@ -1,5 +1,6 @@
 //! Converts the URIs of one end of a shovel to a `[[broker]]` table.
 
+use percent_encoding::percent_decode_str;
 use weida_engine::adapter::import::Table;
 use weida_net::BrokerUrl;
 
@@ -57,17 +58,7 @@ fn parameters(query: &str) -> impl Iterator<Item = (&str, String)> {
 
 /// Decodes `%XX`. A `%` without two hexadecimal digits stands for itself.
 fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let digits = part.split_at_checked(2);
-        let decoded =
-            digits.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = decoded.unwrap_or((b'%', part));
-        bytes.push(byte);
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Converts the URIs under `key`. Notes never repeat a URI, which may contain a password.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use percent_encoding::percent_decode_str;
 use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{BrokerSetup, UrlScheme};
 use weida_engine::config::mask_urls;
@@ -193,18 +194,8 @@ impl Login {
 
 /// Decodes `%XX`, and keeps any other `%` as it is.
 fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
-        let (byte, rest) = match digits.map(|digits| u8::from_str_radix(digits, 16)) {
-            Some(Ok(byte)) => (byte, &part[2..]),
-            _ => (b'%', part),
-        };
-        bytes.push(byte);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map_or_else(|_| text.to_owned(), String::from)
 }
 
 /// Lists the accepted URLs, for help texts and errors.

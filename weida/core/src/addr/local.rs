@@ -2,8 +2,17 @@
 
 use std::{fmt, str::FromStr};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
 use super::{SCHEME_INPROC, SCHEME_PIPE, SCHEME_UNIX, has_control, invalid, split_local};
-use crate::{error::Error, identity::hex_digit};
+use crate::error::Error;
+
+/// All but the unreserved characters (RFC 3986 §2.3).
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Maximum length of an in-process bus name, in bytes.
 pub const MAX_BUS_BYTES: usize = 256;
@@ -108,15 +117,8 @@ impl FromStr for UnixAddr {
 
 impl fmt::Display for UnixAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME_UNIX}://")?;
-        for byte in self.socket.bytes() {
-            if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
-                write!(f, "{}", char::from(byte))?;
-            } else {
-                write!(f, "%{byte:02X}")?;
-            }
-        }
-        f.write_str(&self.path)
+        let socket = utf8_percent_encode(&self.socket, ESCAPED);
+        write!(f, "{SCHEME_UNIX}://{socket}{}", self.path)
     }
 }
 
@@ -162,13 +164,8 @@ impl fmt::Display for PipeAddr {
 
 /// Decodes `%XX` escapes. Returns `None` if an escape is malformed or the result is not UTF-8.
 fn percent_decode(text: &str) -> Option<String> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => hex_digit(bytes.next()?)? << 4 | hex_digit(bytes.next()?)?,
-            literal => literal,
-        });
-    }
-    String::from_utf8(decoded).ok()
+    let decoded = percent_decode_str(text).decode_utf8().ok()?;
+    // The decoder keeps a `%` that starts no escape, whereas each escape shortens the text by two.
+    let is_well_formed = decoded.len() + 2 * text.matches('%').count() == text.len();
+    is_well_formed.then(|| decoded.into_owned())
 }

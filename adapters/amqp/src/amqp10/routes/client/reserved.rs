@@ -3,6 +3,7 @@
 //! Brokers put a node's name after any `/` of an address (`/queues/NAME`, `orders/$management`),
 //! so every path element is checked.
 
+use percent_encoding::percent_decode_str;
 use weida_engine::{ReservedNameError, ReservedNames};
 
 use crate::amqp10::config::broker::SUBJECT;
@@ -81,20 +82,7 @@ pub(crate) fn node_name(address: &str, subject: &str) -> String {
         }
         _ => address.trim_start_matches('/').to_owned(),
     };
-    percent_decode(&name)
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let code = part.split_at_checked(2);
-        match code.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest))) {
-            Some((byte, rest)) => bytes.extend([byte].iter().chain(rest.as_bytes())),
-            None => bytes.extend(b"%".iter().chain(part.as_bytes())),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_decode_str(&name).decode_utf8_lossy().into_owned()
 }
 
 fn is_management(address: &str) -> bool {

@@ -5,7 +5,6 @@
 //! connection.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
     HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
+use weida_net::percent_encode;
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
@@ -558,19 +558,7 @@ fn address_of(template: &str, subject: &str) -> String {
     if !template.contains(SUBJECT) {
         return template.to_owned();
     }
-    let mut escaped = String::with_capacity(subject.len());
-    for byte in subject.bytes() {
-        match byte {
-            b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'-' | b'.' | b'_' | b'~' => {
-                escaped.push(char::from(byte));
-            }
-            _ => {
-                // Writing to a string cannot fail.
-                let _: std::fmt::Result = write!(escaped, "%{byte:02X}");
-            }
-        }
-    }
-    let address = template.replace(SUBJECT, &escaped);
+    let address = template.replace(SUBJECT, &percent_encode(subject));
     match subject {
         "" => address.trim_end_matches('/').to_owned(),
         _ => address,
