@@ -20,7 +20,7 @@ use weida_engine::adapter::setup::{EndSetup, Field, Selection};
 use self::progress::Progress;
 use super::check::guarantee;
 use super::draft::{
-    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Password, is_incomplete, toml_entry,
+    ALLOW_PLAINTEXT, Broker, ConfigDraft, Password, UrlArgument, is_incomplete, toml_entry,
     url_forms, without_login,
 };
 use super::run::{block_on, finish, runtime};
@@ -216,8 +216,8 @@ impl Arguments {
         let flag = side.as_str();
         let variable = side.password_variable();
         let parsed = match side {
-            Side::From => BrokerUrl::parse(text),
-            Side::To => BrokerUrl::parse_destination(text),
+            Side::From => UrlArgument::parse(text),
+            Side::To => UrlArgument::parse_destination(text),
         };
         let (url, login) = parsed.map_err(|error| {
             terminal::usage(format!("--{flag} {}: {error}", without_login(text)))

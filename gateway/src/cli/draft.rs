@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
 
 pub(super) use self::clients::TestCommands;
-pub(super) use self::url::{BrokerUrl, Login, UrlError, url_forms, without_login};
+pub(super) use self::url::{Login, UrlArgument, UrlError, url_forms, without_login};
 
 /// A configuration that has not been checked yet.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +28,7 @@ pub(super) struct ConfigDraft {
 #[derive(Debug, Clone)]
 pub(super) struct Broker {
     pub(super) name: String,
-    pub(super) url: BrokerUrl,
+    pub(super) url: UrlArgument,
     pub(super) user: Option<String>,
     pub(super) password: Option<Password>,
     /// Additional lines of the `[[broker]]` table.
@@ -83,7 +83,7 @@ fn unique_name(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
 
 impl ConfigDraft {
     /// Creates a broker with an unused name. The caller adds it to the draft.
-    pub(super) fn new_broker(&self, url: BrokerUrl, user: Option<String>) -> Broker {
+    pub(super) fn new_broker(&self, url: UrlArgument, user: Option<String>) -> Broker {
         Broker {
             name: unique_name(url.setup.name, |name| self.broker(name).is_some()),
             url,

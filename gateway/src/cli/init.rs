@@ -21,7 +21,7 @@ use self::container::Container;
 use self::dialog::Dialog;
 use self::join::{Listeners, listener_flag, listener_help};
 use super::draft::{
-    BrokerUrl, ConfigDraft, Password, UrlError, toml_entry, url_forms, without_login,
+    ConfigDraft, Password, UrlArgument, UrlError, toml_entry, url_forms, without_login,
 };
 use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
 use crate::config::DEFAULT_FILE;
@@ -186,7 +186,7 @@ impl GeneratedConfig {
             terminal::usage(format!("--broker {}: {error}", without_login(text)))
         };
         let (address, selector) = split_selector(text);
-        let (url, login) = match BrokerUrl::parse(address) {
+        let (url, login) = match UrlArgument::parse(address) {
             // If the password contains a `#`, the URL is cut there and `USER:PASS` parses as a host
             // with an invalid port.
             Err(UrlError::Port) if selector.is_some_and(|rest| rest.contains('@')) => {
@@ -242,7 +242,7 @@ impl GeneratedConfig {
     }
 
     /// Returns the error for a URL that points into the gateway's own container.
-    fn unreachable_from_container(&self, url: &BrokerUrl) -> Option<String> {
+    fn unreachable_from_container(&self, url: &UrlArgument) -> Option<String> {
         if !url.is_local() {
             return None;
         }

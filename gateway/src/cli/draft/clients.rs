@@ -45,8 +45,8 @@ impl<'a> TestCommands<'a> {
             let user = broker.user.as_deref().map(shell_word);
             let password = password_word(broker, folder);
             let target = ClientTarget {
-                host: &broker.url.host,
-                port: broker.url.port,
+                host: &broker.url.server.host,
+                port: broker.url.server.port,
                 tls: broker.url.scheme.tls,
                 url: &broker.url.to_string(),
                 login: user.as_deref().map(|user| (user, &*password)),

@@ -1,24 +1,25 @@
 //! Broker URLs as typed on the command line: `SCHEME://[USER[:PASSWORD]@]HOST[:PORT][/PATH]`.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use percent_encoding::percent_decode_str;
 use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{BrokerSetup, UrlScheme};
 use weida_engine::config::mask_urls;
+use weida_net::{BrokerUrl, UrlSyntax};
 use zeroize::Zeroizing;
 
-/// A broker's URL without its login. It displays without the parts that may be secret.
+/// A URL from the command line, without its login, and the protocol that its scheme selects. It
+/// displays without the parts that may be secret.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct BrokerUrl {
+pub(in crate::cli) struct UrlArgument {
     /// The value of the `protocol` key.
     pub(in crate::cli) protocol: &'static str,
     pub(in crate::cli) setup: &'static BrokerSetup,
     pub(in crate::cli) scheme: UrlScheme,
-    /// The host, without the brackets of an IPv6 address.
-    pub(in crate::cli) host: String,
-    pub(in crate::cli) port: u16,
+    /// The host and the port.
+    pub(in crate::cli) server: BrokerUrl,
     /// Empty, or the path with its leading slash, and the query of a destination.
     path: String,
 }
@@ -51,7 +52,7 @@ pub(in crate::cli) enum UrlError {
     OtherProtocolPort(&'static str, String),
 }
 
-impl BrokerUrl {
+impl UrlArgument {
     /// Parses the URL of a broker that routes can read from.
     pub(in crate::cli) fn parse(text: &str) -> Result<(Self, Login), UrlError> {
         let (url, login) = Self::parse_destination(text)?;
@@ -83,25 +84,23 @@ impl BrokerUrl {
         };
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let path = if path == "/" { "" } else { path };
-        let (host, port) = match authority.rsplit_once(':') {
-            Some((host, port)) if !port.contains(']') => (host, Some(port)),
-            _ => (authority, None),
-        };
-        let port = match port.map(str::parse) {
-            Some(Ok(port @ 1..)) => port,
-            Some(_) => return Err(UrlError::Port),
-            None => scheme.port.ok_or(UrlError::NoPort(setup.example))?,
-        };
+        let server = syntax(scheme).parse_authority(authority, scheme.tls);
+        let has_port = authority.contains(':') && !authority.ends_with(']');
+        let server = server.map_err(|error| match error {
+            weida_net::UrlError::Port if has_port => UrlError::Port,
+            weida_net::UrlError::Port => UrlError::NoPort(setup.example),
+            _ => UrlError::Form,
+        })?;
+        let port = server.port;
         let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || ".-_:[]%/".contains(symbol);
-        if host.is_empty() || !rest.chars().all(is_plain) || !(path.is_empty() || setup.has_path) {
+        if !rest.chars().all(is_plain) || !(path.is_empty() || setup.has_path) {
             return Err(UrlError::Form);
         }
         let url = Self {
             protocol,
             setup,
             scheme,
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port,
+            server,
             path: [path, resource].concat(),
         };
         // Many clients write `tcp://` for any protocol.
@@ -132,45 +131,53 @@ impl BrokerUrl {
             protocol: adapter.protocol,
             setup,
             scheme,
-            host: host.to_owned(),
-            port: port.or(scheme.port)?,
+            server: BrokerUrl {
+                scheme: scheme.written,
+                host: host.into(),
+                port: port.or(scheme.port)?,
+                tls: scheme.tls,
+                path: Box::default(),
+                websocket: None,
+            },
             path: String::new(),
         })
     }
 
     /// Returns whether the host is `localhost` or a loopback address.
     pub(in crate::cli) fn is_local(&self) -> bool {
-        self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        self.server.is_loopback()
     }
 
     /// Returns whether both URLs refer to the same broker. Does not resolve host names.
     pub(in crate::cli) fn is_same(&self, other: &Self) -> bool {
-        let is_localhost = |url: &Self| matches!(&*url.host, "localhost" | "127.0.0.1");
-        (self.scheme, self.port, &self.path) == (other.scheme, other.port, &other.path)
-            && (self.host == other.host || is_localhost(self) && is_localhost(other))
+        let is_localhost = |url: &Self| matches!(&*url.server.host, "localhost" | "127.0.0.1");
+        (self.scheme, self.server.port, &self.path)
+            == (other.scheme, other.server.port, &other.path)
+            && (self.server.host == other.server.host || is_localhost(self) && is_localhost(other))
     }
 
     /// Returns the addresses that the host resolves to.
     pub(in crate::cli) fn addresses(&self) -> Vec<SocketAddr> {
-        let resolved = std::net::ToSocketAddrs::to_socket_addrs(&(&*self.host, self.port));
+        let resolved =
+            std::net::ToSocketAddrs::to_socket_addrs(&(&*self.server.host, self.server.port));
         resolved.map(Iterator::collect).unwrap_or_default()
     }
 
     /// Returns the URL as it is written in a configuration.
     pub(in crate::cli) fn written(&self) -> String {
-        let mut text = if self.host.contains(':') {
-            format!("{}://[{}]", self.scheme.written, self.host)
+        let mut text = if self.server.host.contains(':') {
+            format!("{}://[{}]", self.scheme.written, self.server.host)
         } else {
-            format!("{}://{}", self.scheme.written, self.host)
+            format!("{}://{}", self.scheme.written, self.server.host)
         };
-        if self.scheme.port != Some(self.port) {
-            text += &format!(":{}", self.port);
+        if self.scheme.port != Some(self.server.port) {
+            text += &format!(":{}", self.server.port);
         }
         text + &self.path
     }
 }
 
-impl fmt::Display for BrokerUrl {
+impl fmt::Display for UrlArgument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&mask_urls(&self.written()))
     }
@@ -189,6 +196,19 @@ impl Login {
             user: Some(percent_decode(user)),
             password: password.map(|password| Zeroizing::new(percent_decode(password))),
         })
+    }
+}
+
+fn syntax(scheme: UrlScheme) -> UrlSyntax {
+    // Zero is no valid port, so a scheme without a default requires one.
+    let port = scheme.port.unwrap_or(0);
+    UrlSyntax {
+        plain_scheme: scheme.written,
+        plain_port: port,
+        tls_scheme: scheme.written,
+        tls_port: port,
+        has_path: false,
+        websocket: None,
     }
 }
 

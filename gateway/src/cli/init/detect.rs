@@ -4,28 +4,28 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::cli::draft::BrokerUrl;
+use crate::cli::draft::UrlArgument;
 
 /// Timeout for connecting, and separately for reading the broker's greeting.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the brokers that respond on their protocol's default port on localhost.
-pub(super) fn local_brokers() -> Vec<BrokerUrl> {
+pub(super) fn local_brokers() -> Vec<UrlArgument> {
     let adapters = crate::registry::adapters();
     let urls = adapters
         .iter()
-        .filter_map(|adapter| BrokerUrl::at(adapter, "localhost", None));
+        .filter_map(|adapter| UrlArgument::at(adapter, "localhost", None));
     urls.filter(speaks_protocol).collect()
 }
 
 /// Opens a TCP connection to the broker.
-pub(super) fn connect(url: &BrokerUrl) -> Option<TcpStream> {
+pub(super) fn connect(url: &UrlArgument) -> Option<TcpStream> {
     let connect = |address| TcpStream::connect_timeout(&address, TIMEOUT).ok();
     url.addresses().into_iter().find_map(connect)
 }
 
 /// Returns whether the server at `url` speaks the URL's protocol.
-fn speaks_protocol(url: &BrokerUrl) -> bool {
+fn speaks_protocol(url: &UrlArgument) -> bool {
     let exchange = || {
         let greeting = url.setup.greeting?;
         let mut stream = connect(url)?;
@@ -53,7 +53,7 @@ mod tests {
             for (response, is_found) in [(greeting.response, true), (b"HTTP/1.1 400", false)] {
                 let server = TcpListener::bind("127.0.0.1:0").unwrap();
                 let port = server.local_addr().unwrap().port();
-                let url = BrokerUrl::at(&adapter, "127.0.0.1", Some(port)).unwrap();
+                let url = UrlArgument::at(&adapter, "127.0.0.1", Some(port)).unwrap();
                 let served = std::thread::spawn(move || {
                     let (mut stream, _) = server.accept().unwrap();
                     stream.write_all(response).unwrap();

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::{Arguments, GeneratedConfig, detect, join, split_selector};
 use crate::cli::check::{connect, guarantee};
 use crate::cli::draft::{
-    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Login, Password, is_incomplete, url_forms,
+    ALLOW_PLAINTEXT, Broker, ConfigDraft, Login, Password, UrlArgument, is_incomplete, url_forms,
 };
 use crate::cli::{Exit, config_input, terminal};
 use crate::config::{Config, load_text};
@@ -74,7 +74,7 @@ impl<'a> Dialog<'a> {
                 (true, true) => terminal::note("Enter at least one broker."),
                 (false, _) => {
                     let (address, selector) = split_selector(&answer);
-                    match BrokerUrl::parse(address) {
+                    match UrlArgument::parse(address) {
                         Ok((url, login)) => {
                             self.add_broker(generated, url, login, selector.map(str::to_owned))?
                         }
@@ -89,7 +89,7 @@ impl<'a> Dialog<'a> {
     fn add_broker(
         &self,
         generated: &mut GeneratedConfig,
-        url: BrokerUrl,
+        url: UrlArgument,
         mut login: Login,
         selector: Option<String>,
     ) -> Result<(), Exit> {

@@ -6,7 +6,7 @@ use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{ListenerSetup, Selection, toml_string};
 
 use super::{Arguments, GeneratedConfig, container};
-use crate::cli::draft::{Broker, BrokerUrl, Route, RouteEndpoint, toml_entry};
+use crate::cli::draft::{Broker, Route, RouteEndpoint, UrlArgument, toml_entry};
 use crate::cli::ports::reachable;
 use crate::cli::{Exit, terminal};
 
@@ -213,7 +213,7 @@ pub(super) fn add_clients(
         };
     };
     let port = if generated.draft.brokers.is_empty() {
-        BrokerUrl::at(&adapter, "localhost", None).map(|url| url.port)
+        UrlArgument::at(&adapter, "localhost", None).map(|url| url.server.port)
     } else {
         (generated.container.is_some() && !arguments.weida_only).then_some(listener.port)
     };
@@ -225,7 +225,7 @@ pub(super) fn add_clients(
         Some(_) => container::NAME.to_owned(),
         None => reachable(address).ip().to_string(),
     };
-    let Some(url) = BrokerUrl::at(&adapter, &host, Some(address.port())) else {
+    let Some(url) = UrlArgument::at(&adapter, &host, Some(address.port())) else {
         return Ok(None);
     };
     let everything = url.setup.join.default.unwrap_or_default();
