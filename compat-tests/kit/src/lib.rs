@@ -6,6 +6,7 @@
 //!
 //! | Task | API |
 //! | --- | --- |
+//! | Run a gateway, and read its admin API and metrics | [`Gateway`] |
 //! | Run a server or a workspace binary | [`Process`], [`bin`], [`NatsServer`] |
 //! | Script a NATS server or client | [`nats_wire`] |
 //! | Wait for a condition | [`eventually`] |
@@ -19,6 +20,8 @@
 
 pub mod book;
 pub mod certs;
+mod command;
+pub mod gateway;
 mod isolate;
 pub mod load;
 mod nats;
@@ -26,15 +29,19 @@ pub mod nats_wire;
 mod ports;
 pub mod process;
 pub mod relay;
+mod settings;
 pub mod store_contract;
 pub mod transcript;
 mod wait;
 
 pub use certs::{TestCa, TestCert};
+pub use command::run_command;
+pub use gateway::{Gateway, GatewayBuilder, http_get, http_request};
 pub use isolate::in_own_process;
 pub use nats::{NatsServer, NatsVersion};
 pub use ports::{free_address, free_port};
 pub use process::{MissingBin, Process, ProcessBuilder, Ready, Signal, SpawnError, bin};
 pub use relay::{Direction, TcpRelay, UdpRelay};
+pub use settings::{TIMEOUT, is_long};
 pub use transcript::Transcript;
 pub use wait::{eventually, eventually_some};
