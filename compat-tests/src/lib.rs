@@ -1,5 +1,15 @@
-//! The generator of `docs/benchmarks.md`.
+//! Fixtures that this package's tests and benchmarks share, and the generator of
+//! `docs/benchmarks.md`.
 //!
-//! This package's tests are in `tests/`, and their shared helpers are in `weida-testkit`.
+//! Fixtures that other packages can use are in `weida-testkit`.
 
+pub mod bench_gateway;
+pub mod clients;
+pub mod counting_peer;
+mod environment;
 pub mod figures;
+pub mod fleet;
+pub mod raw_quic;
+pub mod zmq_config;
+
+pub use environment::{python, report, script};

@@ -9,10 +9,10 @@ use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::task::JoinSet;
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
 
 use super::broker::{self, Broker, PAYLOAD_BYTES, WINDOW};
-use super::gateway::Gateway;
 use super::publisher::{self, publish};
 use super::{client, harness, peers};
 use crate::harness::BenchResult;
@@ -32,10 +32,13 @@ pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> BenchResul
 from = { weida = "/bench", pattern = "pull" }
 to = { broker = "r", exchange = "amq.topic", topic = "bench.topic" }
 ack_on = "accepted""#;
-    let gateway = Gateway::start(&broker.gateway_config(route)).await;
+    let gateway = bench_gateway::start(&broker.gateway_config(route)).await;
     let runtime = peers::runtime();
     let pusher = runtime.pusher(weida::Trust::by_address());
-    pusher.connect(&gateway.weida).await.unwrap();
+    pusher
+        .connect(&bench_gateway::weida_url(&gateway))
+        .await
+        .unwrap();
     let mut pushing = JoinSet::new();
     let body = payload();
     pushing.spawn(async move { while pusher.send(&body).await.is_ok() {} });
@@ -119,8 +122,8 @@ pub(crate) async fn from_gateway_mqtt(broker: &Broker, length: RunLength) -> Ben
 from = { listener = "mqtt", topic = "plant/#", qos = 1 }
 to = { broker = "r", exchange = "amq.topic", topic = "plant.7.temp" }
 ack_on = "accepted""#;
-    let gateway = Gateway::start(&broker.gateway_config(route)).await;
-    from_mqtt(broker, gateway.mqtt, length).await
+    let gateway = bench_gateway::start(&broker.gateway_config(route)).await;
+    from_mqtt(broker, gateway.mqtt_address(), length).await
 }
 
 /// Measures RabbitMQ's own MQTT plugin.

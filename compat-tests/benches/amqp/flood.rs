@@ -14,12 +14,12 @@ use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use weida_testkit::free_address;
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
+use weida_testkit::{Gateway, free_address};
 
 use super::broker::{self, Broker, COUNTED_QUEUE, PAYLOAD_BYTES};
 use super::client::ArrivalCounter;
-use super::gateway::Gateway;
 use super::peers::{self, Receiver, TIMEOUT};
 use crate::harness::BenchResult;
 
@@ -65,7 +65,7 @@ from = {{ listener = "amqp", address = "bench", credit = {WINDOW} }}
 {destination}
 max_message_bytes = "1MiB""#
     );
-    (Gateway::start(&config).await, address)
+    (bench_gateway::start(&config).await, address)
 }
 
 /// Measures a route from the gateway's listener to a weida puller.

@@ -11,16 +11,11 @@
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
-#[expect(dead_code, reason = "shared with other benchmarks")]
-#[path = "../shared/gateway.rs"]
-mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/peers.rs"]
 mod peers;
-#[path = "../shared/program.rs"]
-mod program;
 
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]

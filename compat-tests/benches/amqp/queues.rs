@@ -4,11 +4,11 @@ use futures_util::StreamExt;
 use lapin::BasicProperties;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
 
 use super::broker::{self, Broker, WINDOW};
 use super::client::ArrivalCounter;
-use super::gateway::Gateway;
 use super::peers::{self, Receiver};
 use crate::harness::BenchResult;
 
@@ -53,7 +53,7 @@ from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt""#
     );
-    let gateway = Gateway::start(&broker.gateway_config(&route)).await;
+    let gateway = bench_gateway::start(&broker.gateway_config(&route)).await;
     let rate = broker::measure_rate(&receiver.arrived, length).await;
     let rate = check_not_drained(rate, &receiver.arrived, count);
     drop(gateway);
@@ -92,7 +92,7 @@ from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
 to = {{ broker = "r", exchange = "amq.topic", topic = "moved" }}
 ack_on = "accepted""#
     );
-    let _gateway = Gateway::start(&broker.gateway_config(&route)).await;
+    let _gateway = bench_gateway::start(&broker.gateway_config(&route)).await;
     let arrived = &counted.receiver.arrived;
     check_not_drained(broker::measure_rate(arrived, length).await, arrived, count)
 }

@@ -13,11 +13,11 @@ use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use weida::{ConsumerOptions, Error, Runtime, RuntimeConfig, Trust};
 use weida_broker_published::BrokerConfig;
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
 use weida_testkit::{Process, Ready};
 
 use super::broker::{Broker, PAYLOAD_BYTES, WINDOW, measure_rate};
-use super::gateway::Gateway;
 use super::peers::Receiver;
 use crate::harness::BenchResult;
 
@@ -48,8 +48,8 @@ pub(crate) async fn serve_published_broker() -> BenchResult {
 pub(crate) async fn gateway(length: RunLength) -> BenchResult<f64> {
     let route = "[[route]]\nname = 'bench'\nfrom = { weida = '/bench' }\n\
                  to = { weida = '/bench', pattern = 'queue' }";
-    let gateway = Gateway::start(route).await;
-    measure_weida(&gateway.weida, length).await
+    let gateway = bench_gateway::start(route).await;
+    measure_weida(&bench_gateway::weida_url(&gateway), length).await
 }
 
 pub(crate) async fn published_broker(length: RunLength) -> BenchResult<f64> {

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
+use weida_compat_tests::bench_gateway;
+use weida_testkit::{Gateway, NatsServer, NatsVersion, Process, free_address};
 
 use super::harness::BenchResult;
 
@@ -51,7 +52,7 @@ impl Cluster {
             return Ok(cluster);
         }
         let key = cluster.dir.path().join("identity.key");
-        let mut init = tokio::process::Command::new(super::program::gateway());
+        let mut init = tokio::process::Command::new(bench_gateway::program());
         init.args(["identity", "init", "--key-file"]).arg(&key);
         assert!(init.output().await?.status.success());
         let mut addresses = Vec::new();
@@ -113,8 +114,10 @@ subscribe = ["#"]
         );
         let file = self.dir.path().join(format!("{}.toml", mqtt.port()));
         std::fs::write(&file, config)?;
-        let gateway = Process::builder(super::program::gateway())
-            .args(["run", "--log", "warn", "--config"])
+        let gateway = Gateway::builder_in(self.dir.path())
+            .program(bench_gateway::program())
+            .arguments(["run", "--log", "warn", "--config"])
+            .process()
             .arg(file);
         self.gateways.push(gateway.spawn().await?);
         Ok((mqtt, admin))

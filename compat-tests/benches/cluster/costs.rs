@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
+use weida_compat_tests::bench_gateway;
+use weida_compat_tests::fleet::{self, Balancer, Member};
 use weida_testkit::{NatsServer, NatsVersion};
 
 use super::client::{ArrivalCounter, count_packets};
 use super::cluster::{TIMEOUT, Usage, total_usage};
 use super::devices::{self, Device, PAYLOAD, PUBLISH};
-use super::fleet::{self, Balancer, Member};
 use super::harness::BenchResult;
 use super::nats::NatsClient;
 use super::plan::Sizes;
@@ -127,7 +128,7 @@ impl Fleet {
         let config = fleet::jetstream_config(&server.url());
         let mut members = Vec::new();
         for _ in 0..gateways {
-            members.push(Member::start(super::program::gateway(), &config).await);
+            members.push(Member::start(bench_gateway::program(), &config).await);
         }
         Ok(Self {
             balancer: Balancer::start(&members).await,
@@ -163,7 +164,7 @@ impl Fleet {
     fn sample(&self) -> BenchResult<Sample> {
         Ok(Sample {
             time: Instant::now(),
-            gateways: total_usage(self.members.iter().map(|member| &member.process))?,
+            gateways: total_usage(self.members.iter().map(|member| &member.gateway.process))?,
             balancer: total_usage([&self.balancer.process])?,
             server: total_usage([&self.server.process])?,
         })

@@ -14,17 +14,12 @@
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]
 mod client;
-#[expect(dead_code, reason = "shared with the tests")]
-#[path = "../../tests/shared/fleet.rs"]
-mod fleet;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/harness.rs"]
 mod harness;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../routes/nats.rs"]
 mod nats;
-#[path = "../shared/program.rs"]
-mod program;
 
 mod cluster;
 mod costs;

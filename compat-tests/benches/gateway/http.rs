@@ -10,11 +10,11 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
 use weida_testkit::{Process, Ready, free_address};
 
 use super::client;
-use super::gateway::Gateway;
 use super::peers::{Receiver, TIMEOUT};
 use super::publisher::PAYLOAD_BYTES;
 use crate::harness::BenchResult;
@@ -71,7 +71,7 @@ async fn through_gateway(
 ) -> BenchResult<f64> {
     let listener = free_address();
     let is_ordered = connections == 1;
-    let _gateway = Gateway::start(&format!(
+    let _gateway = bench_gateway::start(&format!(
         "[[listener]]\nname = 'load'\nprotocol = 'mqtt'\nbind = '{listener}'\n\
          auth = ['anonymous']\nmqtt = {{ group = 'load', receive_maximum = {WINDOW} }}\n\
          [[acl]]\nprincipals = ['anonymous']\nlistener = 'load'\npublish = ['#']\n\

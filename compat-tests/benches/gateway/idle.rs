@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
+use weida_compat_tests::bench_gateway;
 use weida_testkit::{Process, Ready, free_address};
 
 use super::peers::TIMEOUT;
 use super::throughput::start_forwarder;
-use super::{client, mosquitto, program};
+use super::{client, mosquitto};
 use crate::harness::BenchResult;
 
 /// Time to wait before reading a process's memory.
@@ -24,7 +25,6 @@ pub(crate) async fn memory(use_gateway: bool) -> BenchResult<f64> {
         return measure(&bridge.process, bridge.mqtt, broker).await;
     }
     // The other cases start a larger configuration, with a weida listener.
-    let folder = tempfile::tempdir()?;
     let listener = free_address();
     let config = format!(
         "[gateway]\ndata_dir = '.'\n[admin]\nbind = '127.0.0.1:0'\n\
@@ -34,11 +34,10 @@ pub(crate) async fn memory(use_gateway: bool) -> BenchResult<f64> {
          [[route]]\nname = 'bridge'\nfrom = {{ listener = 'in', topic = 'cmd/#' }}\n\
          to = {{ broker = 'out' }}"
     );
-    let file = folder.path().join("gateway.toml");
-    std::fs::write(&file, config)?;
-    let gateway = Process::builder(program::gateway())
-        .args(["run", "--config"])
-        .arg(file)
+    // The bare process, because a request to the admin API would add to its memory.
+    let gateway = bench_gateway::builder(&config)
+        .arguments(["run", "--config", "gateway.toml"])
+        .process()
         .ready(Ready::Port(listener))
         .spawn()
         .await?;

@@ -8,11 +8,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use weida_compat_tests::bench_gateway;
 use weida_testkit::Signal;
 use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::client;
-use super::gateway::Gateway;
 use super::harness;
 use super::mosquitto;
 use super::publisher::PAYLOAD_BYTES;
@@ -106,7 +106,7 @@ pub(crate) async fn latency(
     let destination = mosquitto::start("").await;
     let run = if use_gateway {
         let gateway = gateway_to(destination.address, 0).await;
-        measure_under_load(gateway.mqtt, destination.address, length).await?
+        measure_under_load(gateway.mqtt_address(), destination.address, length).await?
     } else {
         measure_under_load(destination.address, destination.address, length).await?
     };
@@ -118,8 +118,8 @@ pub(crate) async fn latency(
 pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> {
     let destination = mosquitto::start("").await;
     let mut gateway = gateway_to(destination.address, 0).await;
-    let source = gateway.mqtt;
-    let admin = gateway.admin;
+    let source = gateway.mqtt_address();
+    let admin = gateway.admin_address();
     let half = match length {
         RunLength::Time(time) => time / 2,
         RunLength::Operations(_) => Duration::from_millis(100),
@@ -129,7 +129,7 @@ pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> 
             return;
         }
         sleep(half).await;
-        let path = gateway.config_path();
+        let path = gateway.path("gateway.toml");
         let text = std::fs::read_to_string(&path).unwrap();
         let changed = text.replace("name = \"bench\"", "name = \"bench\"\nmax_in_flight = 255");
         assert_ne!(text, changed);
@@ -177,8 +177,8 @@ pub(crate) async fn startup_time(use_gateway: bool) -> BenchResult<f64> {
     let started = Instant::now();
     let (address, _gateway, _broker);
     if use_gateway {
-        let gateway = Gateway::start("").await;
-        address = gateway.mqtt;
+        let gateway = bench_gateway::start("").await;
+        address = gateway.mqtt_address();
         _gateway = gateway;
     } else {
         let broker = mosquitto::start("").await;

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weida_testkit::Process;
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
+use weida_testkit::{Gateway, Process};
 
 use super::client::{self, ArrivalCounter};
-use super::gateway::Gateway;
 use super::harness;
 use super::mosquitto;
 use super::peers::{self, Receiver};
@@ -43,7 +43,7 @@ pub(crate) async fn gateway_to(broker: SocketAddr, qos: u8) -> Gateway {
         0 => "delivery = \"at-most-once\"",
         _ => "ack_on = \"receipt\"",
     };
-    Gateway::start(&format!(
+    bench_gateway::start(&format!(
         r#"
 [[broker]]
 name = "b"
@@ -64,9 +64,9 @@ pub(crate) async fn start_forwarder(use_gateway: bool, broker: SocketAddr, qos: 
     if use_gateway {
         let gateway = gateway_to(broker, qos).await;
         return Forwarder {
-            mqtt: gateway.mqtt,
+            mqtt: gateway.mqtt_address(),
             process: gateway.process,
-            _dir: Some(gateway.dir),
+            _dir: None,
         };
     }
     let bridge = format!(
@@ -123,7 +123,7 @@ pub(crate) async fn into_weida(length: RunLength) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
-    let gateway = Gateway::start(&format!(
+    let gateway = bench_gateway::start(&format!(
         r#"
 [[route]]
 name = "bench"
@@ -132,9 +132,9 @@ to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt""#
     ))
     .await;
-    wait_until_connected(gateway.mqtt, &receiver.arrived).await?;
+    wait_until_connected(gateway.mqtt_address(), &receiver.arrived).await?;
     let paced = Some((receiver.arrived.clone(), 1));
-    let run = publish(length, gateway.mqtt, TOPIC, 1, paced).await;
+    let run = publish(length, gateway.mqtt_address(), TOPIC, 1, paced).await;
     drop(gateway);
     runtime.shutdown().await;
     harness::rate(&run)
@@ -145,7 +145,7 @@ pub(crate) async fn from_weida(length: RunLength) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let publisher = listener.publisher("/bench").unwrap();
-    let gateway = Gateway::start(&format!(
+    let gateway = bench_gateway::start(&format!(
         r#"
 [[route]]
 name = "bench"
@@ -154,7 +154,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}" }}
 delivery = "at-most-once""#
     ))
     .await;
-    let subscriber = client::subscriber(gateway.mqtt, "bench-subscriber", true, 0);
+    let subscriber = client::subscriber(gateway.mqtt_address(), "bench-subscriber", true, 0);
     let (reading, writing) = subscriber.await.unwrap();
     let receiver = Receiver::new(async move |arrived| {
         client::count_packets(reading, Some(writing), PUBLISH, arrived).await;
@@ -177,7 +177,7 @@ pub(crate) async fn spill(use_gateway: bool, length: RunLength) -> BenchResult<f
     }
     // Start and stop a broker, to get an address that refuses connections.
     let stopped = mosquitto::start("").await;
-    let gateway = Gateway::start(&format!(
+    let gateway = bench_gateway::start(&format!(
         r#"
 [[broker]]
 name = "b"
@@ -195,6 +195,6 @@ overflow = "spill""#,
     .await;
     drop(stopped);
     let no_subscribers: Option<(Arc<ArrivalCounter>, u64)> = None;
-    let run = publish(length, gateway.mqtt, TOPIC, 1, no_subscribers).await;
+    let run = publish(length, gateway.mqtt_address(), TOPIC, 1, no_subscribers).await;
     harness::rate(&run)
 }

@@ -2,8 +2,8 @@
 //! child processes.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
+use weida_compat_tests::bench_gateway;
 use weida_testkit::{Process, Ready, free_address};
 
 use super::harness::Contender;
@@ -21,7 +21,7 @@ pub(crate) struct Broker {
     /// The token that clients must send, if any.
     pub(crate) token: Option<&'static str>,
     pub(crate) process: Process,
-    _dir: tempfile::TempDir,
+    _dir: Option<tempfile::TempDir>,
 }
 
 pub(crate) async fn start(contender: Contender) -> Broker {
@@ -50,27 +50,15 @@ pub(crate) async fn gateway_with_tokens() -> Broker {
 }
 
 async fn gateway(config: &str) -> Broker {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("gateway.toml"), config).unwrap();
-    std::fs::write(dir.path().join("keys.pem"), KEYS).unwrap();
-    let process = Process::builder(super::program::gateway())
-        .args(["quickstart", "--json", "--log", "error", "--data-dir"])
-        .args([dir.path()])
-        .ready(Ready::Line("\"schema\"".to_owned()))
-        .grace(Duration::from_secs(12))
-        .spawn()
-        .await
-        .unwrap();
-    let lines = process.stdout();
-    let line = lines.iter().find(|line| line.starts_with('{')).unwrap();
-    let ready: serde_json::Value = serde_json::from_str(line).unwrap();
-    let text = |key: &str| ready[key].as_str().unwrap();
+    let builder = bench_gateway::builder(config);
+    builder.write("keys.pem", KEYS);
+    let gateway = builder.start().await;
     Broker {
-        address: text("mqtt").parse().unwrap(),
-        weida: text("subscribe").to_owned(),
+        address: gateway.mqtt_address(),
+        weida: format!("{}/mqtt", gateway.weida),
         token: None,
-        process,
-        _dir: dir,
+        process: gateway.process,
+        _dir: None,
     }
 }
 
@@ -81,7 +69,7 @@ async fn mosquitto() -> Broker {
         weida: String::new(),
         token: None,
         process: mosquitto.process,
-        _dir: mosquitto.dir,
+        _dir: Some(mosquitto.dir),
     }
 }
 
@@ -99,6 +87,6 @@ pub(crate) async fn start_self(flag: &str) -> Broker {
         weida: String::new(),
         token: None,
         process,
-        _dir: tempfile::tempdir().unwrap(),
+        _dir: None,
     }
 }

@@ -10,6 +10,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
+use weida_compat_tests::bench_gateway;
 use weida_testkit::{Process, Ready, free_address};
 
 use super::client::{self, ArrivalCounter};
@@ -151,7 +152,7 @@ async fn start(contender: Contender, fleet: &Fleet, dir: &std::path::Path) -> Be
     let (config, builder) = if contender == Contender::Ours {
         (
             GATEWAY_CONFIG,
-            Process::builder(super::program::gateway()).arg("run"),
+            Process::builder(bench_gateway::program()).arg("run"),
         )
     } else {
         let path = std::env::var("PATH").unwrap_or_default();

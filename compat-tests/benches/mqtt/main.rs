@@ -14,8 +14,6 @@
 mod harness;
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;
-#[path = "../shared/program.rs"]
-mod program;
 
 mod bare;
 mod broker;

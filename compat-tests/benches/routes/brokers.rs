@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready};
 
-use super::gateway::Gateway;
 use super::kafka::{SharedKafka, Topic};
 use super::load::{self, Flow, MAX_UNACKED, Publisher, Sample};
 use super::mosquitto::{self, Mosquitto};
@@ -143,7 +143,7 @@ to = {to}"#
     if brokers.topic.is_some() {
         config += &format!("\n[[broker]]\nname = 'kafka'\nurl = 'kafka://{kafka}'");
     }
-    let gateway = Gateway::start(&config).await;
+    let gateway = bench_gateway::start(&config).await;
     brokers.measure(&gateway.process, path, length).await
 }
 

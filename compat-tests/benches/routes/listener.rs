@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
+use weida_compat_tests::bench_gateway;
 use weida_testkit::load::RunLength;
-use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, Process, free_address};
 
-use super::gateway::Gateway;
 use super::load::{self, Flow, MAX_UNACKED, OUTPUT_TOPIC, Publisher, Sample};
 use crate::harness::BenchResult;
 
@@ -39,7 +39,7 @@ publish = ["#"]
 subscribe = ["#"]
 {routes}"##
     );
-    (Gateway::start(&config).await, address)
+    (bench_gateway::start(&config).await, address)
 }
 
 /// Returns the TOML of a route from the topics below `in/NAME`. `to` holds the keys of its

@@ -11,9 +11,6 @@
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../mqtt/client.rs"]
 mod client;
-#[expect(dead_code, reason = "shared with other benchmarks")]
-#[path = "../shared/gateway.rs"]
-mod gateway;
 #[path = "../shared/harness.rs"]
 mod harness;
 #[expect(dead_code, reason = "shared with the Kafka tests")]
@@ -25,8 +22,6 @@ mod mosquitto;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/peers.rs"]
 mod peers;
-#[path = "../shared/program.rs"]
-mod program;
 
 mod brokers;
 mod kafka;

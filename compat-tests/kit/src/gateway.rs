@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::{Process, Signal, TIMEOUT};
+use crate::{Process, Signal, TIMEOUT, free_port};
 
 mod admin;
 mod builder;
@@ -35,7 +35,6 @@ pub struct Gateway {
     pub fingerprint: String,
     /// `http://HOST:PORT` of the admin API.
     pub admin: String,
-    /// Declared after `process`, so that a temporary folder outlives the process.
     builder: GatewayBuilder,
 }
 
@@ -197,6 +196,34 @@ impl Gateway {
             self.weida = format!("weida://{}@{address}", self.fingerprint);
         }
     }
+}
+
+/// Returns a configuration with an MQTT listener that allows everything. `rest` continues its
+/// `[admin]` table.
+#[must_use]
+pub fn base_config(rest: &str) -> String {
+    format!(
+        r##"
+[gateway]
+data_dir = "data"
+[identity]
+key_file = "data/identity.key"
+[[listener]]
+name = "mqtt"
+protocol = "mqtt"
+bind = "127.0.0.1:0"
+auth = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
+publish = ["#"]
+subscribe = ["#"]
+[admin]
+bind = "127.0.0.1:{admin}"
+{rest}
+"##,
+        admin = free_port()
+    )
 }
 
 /// Returns the address of the first listener in `status` whose `key` is `value`.

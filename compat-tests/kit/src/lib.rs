@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | Run a gateway, and read its admin API and metrics | [`Gateway`] |
 //! | Run a server or a workspace binary | [`Process`], [`bin`], [`NatsServer`] |
+//! | Script an MQTT client | [`raw_mqtt`] |
 //! | Script a NATS server or client | [`nats_wire`] |
 //! | Wait for a condition | [`eventually`] |
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
@@ -28,6 +29,7 @@ mod nats;
 pub mod nats_wire;
 mod ports;
 pub mod process;
+pub mod raw_mqtt;
 pub mod relay;
 mod settings;
 pub mod store_contract;

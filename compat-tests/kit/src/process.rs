@@ -7,9 +7,11 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -32,7 +34,8 @@ pub struct Process {
     readers: Vec<JoinHandle<()>>,
     transcript: Transcript,
     grace: Duration,
-    dir: Option<tempfile::TempDir>,
+    /// A temporary working directory, removed after the process has ended.
+    dir: Option<Arc<TempDir>>,
     cwd: PathBuf,
 }
 
@@ -43,6 +46,7 @@ pub struct ProcessBuilder {
     args: Vec<OsString>,
     envs: Vec<(OsString, OsString)>,
     cwd: Option<PathBuf>,
+    dir: Option<Arc<TempDir>>,
     ready: Ready,
     ready_within: Duration,
     grace: Duration,
@@ -68,6 +72,7 @@ impl Process {
             args: Vec::new(),
             envs: Vec::new(),
             cwd: None,
+            dir: None,
             ready: Ready::Started,
             ready_within: Duration::from_secs(10),
             grace: Duration::from_secs(3),
@@ -300,7 +305,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.terminate();
         self.transcript.print_if_panicking();
-        if let Some(dir) = self.dir.take()
+        if let Some(dir) = self.dir.take().and_then(Arc::into_inner)
             && let Err(error) = dir.close()
         {
             self.transcript.note(
@@ -335,6 +340,12 @@ impl ProcessBuilder {
     /// Sets the working directory, instead of a temporary one.
     pub fn current_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.cwd = Some(dir.into());
+        self
+    }
+
+    /// Keeps the temporary directory given to `current_dir` until the process has ended.
+    pub(crate) fn keep_dir(mut self, dir: Option<Arc<TempDir>>) -> Self {
+        self.dir = dir;
         self
     }
 
@@ -376,13 +387,8 @@ impl ProcessBuilder {
             source,
         };
         let dir = match self.cwd {
-            Some(_) => None,
-            None => Some(
-                tempfile::Builder::new()
-                    .prefix("weida-kit-")
-                    .tempdir()
-                    .map_err(start)?,
-            ),
+            Some(_) => self.dir,
+            None => Some(Arc::new(TempDir::with_prefix("weida-kit-").map_err(start)?)),
         };
         let cwd = match (&self.cwd, &dir) {
             (Some(cwd), _) => cwd.clone(),

@@ -21,8 +21,6 @@ mod implementation;
 mod memory;
 mod ordering;
 mod raw;
-#[path = "../shared/raw_server.rs"]
-mod raw_server;
 mod relay;
 mod replies;
 mod restart;

@@ -5,9 +5,6 @@ mod clients;
 mod declaring;
 mod exchanges;
 mod fidelity;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../shared/harness.rs"]
-mod gateway;
 mod harness;
 mod nodes;
 mod outages;

@@ -5,23 +5,17 @@
 //! | paho-mqtt, aiomqtt, MQTT.js | a script in `clients/` that reads one JSON command per line |
 //! | mosquitto_pub, mosquitto_sub | their command lines |
 //!
-//! rumqttc needs no external program, so its scenarios are in the `gateway` test target.
+//! rumqttc needs no external program, so its scenarios are in the first tier.
 
 mod bridges;
-#[path = "../shared/clients/harness.rs"]
-mod harness;
 mod mosquitto;
 mod node_red;
-#[path = "../shared/clients/peer.rs"]
-mod peer;
 mod proxy;
-#[path = "../shared/clients/scenarios.rs"]
-mod scenarios;
 mod scram;
 mod script;
 
-use peer::Version::{V5, V311};
-use scenarios::run_all;
+use weida_compat_tests::clients::Version::{V5, V311};
+use weida_compat_tests::clients::run_all;
 
 #[tokio::test]
 async fn clients_paho_mqtt() {

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, free_port};
+use weida_testkit::{Gateway, Process, Ready, bin, free_port};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The browser renders in software, on a machine that may be busy with other tests.
@@ -147,24 +147,6 @@ async fn publish(port: u16, topic: &str, delay: &str) -> Process {
         .unwrap()
 }
 
-/// Returns the status of the gateway in `folder`.
-async fn status(folder: &Path) -> serde_json::Value {
-    // The output is one line that is too long for `Process` to capture.
-    let status = tokio::process::Command::new(bin("weida-gateway").unwrap())
-        .args(["--config", "gateway.toml", "status", "--json"])
-        .current_dir(folder)
-        .output();
-    let mut all: serde_json::Value = serde_json::from_slice(&status.await.unwrap().stdout).unwrap();
-    all["detail"]["status"].take()
-}
-
-/// Returns the address of the named listener.
-fn address<'a>(status: &'a serde_json::Value, name: &str) -> &'a str {
-    let listeners = status["listeners"].as_array().unwrap();
-    let listener = listeners.iter().find(|listener| listener["name"] == name);
-    listener.unwrap()["address"].as_str().unwrap()
-}
-
 fn script() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/dashboard.js")
 }
@@ -181,33 +163,20 @@ async fn the_dashboard_in_a_browser() {
     let admin = free_port();
     let broker = free_port();
     let _mosquitto = mosquitto(folder.path(), broker).await;
-    std::fs::write(
-        folder.path().join("gateway.toml"),
-        configuration(admin, broker, free_port()),
-    )
-    .unwrap();
-    let _gateway = Process::builder(bin("weida-gateway").unwrap())
-        .args(["--config", "gateway.toml", "--log-format", "json", "run"])
-        .current_dir(folder.path())
-        .ready(Ready::Line("ready".to_owned()))
-        .ready_within(TIMEOUT)
-        .grace(Duration::from_secs(12))
-        .spawn()
-        .await
-        .unwrap();
-    let status = status(folder.path()).await;
-    let key = status["fingerprint"].as_str().unwrap();
-    let readings = format!("weida://{key}@{}/readings", address(&status, "weida"));
+    let config = configuration(admin, broker, free_port());
+    let builder = Gateway::builder_in(folder.path()).config(&config);
+    let gateway = builder.token(TOKEN).start().await;
+    let readings = format!("{}/readings", gateway.weida);
     let _reader = Process::builder(bin("weida").unwrap())
         .args(["sub", "--identity", "reader.pem", &readings])
         .current_dir(folder.path())
         .spawn()
         .await
         .unwrap();
-    let (_, devices) = address(&status, "devices").rsplit_once(':').unwrap();
+    let devices = gateway.port("devices").await.to_string();
     let _device = Process::builder("mosquitto_sub")
         .args([
-            "-p", devices, "-i", "press-7", "-t", "cmd/#", "-t", "secret/#",
+            "-p", &devices, "-i", "press-7", "-t", "cmd/#", "-t", "secret/#",
         ])
         .spawn()
         .await
@@ -215,7 +184,7 @@ async fn the_dashboard_in_a_browser() {
     // The broker rejects this message, which makes it a dead letter.
     let _report = Process::builder("mosquitto_pub")
         .args([
-            "-p", devices, "-V", "5", "-t", "locked/7", "-m", "jammed", "-q", "1",
+            "-p", &devices, "-V", "5", "-t", "locked/7", "-m", "jammed", "-q", "1",
         ])
         .spawn()
         .await
@@ -225,20 +194,12 @@ async fn the_dashboard_in_a_browser() {
     // These messages lack the header for their name, so the dashboard must show them as dropped.
     let _lost = publish(broker, "archive/7", "0.2").await;
 
-    let demo = Process::builder(bin("weida-gateway").unwrap())
-        .args(["quickstart", "--demo", "--json", "--mqtt", "127.0.0.1:0"])
-        .args(["--weida", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
-        .current_dir(folder.path())
-        .spawn()
-        .await
-        .unwrap();
-    let line = demo.wait_for_line("\"schema\"", TIMEOUT).await.unwrap();
-    let addresses: serde_json::Value = serde_json::from_str(&line).unwrap();
+    let demo = Gateway::quickstart(&["--demo"]).await;
 
     let mut browser = Process::builder("node")
         .arg(script())
         .args([&format!("http://127.0.0.1:{admin}"), TOKEN])
-        .arg(addresses["admin"].as_str().unwrap())
+        .arg(&demo.admin)
         .env("NODE_PATH", modules())
         .spawn()
         .await

@@ -25,10 +25,6 @@ mod cookbook;
 mod deployment;
 mod driver;
 mod flow;
-mod gateway;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "../shared/harness.rs"]
-mod harness;
 mod http;
 #[expect(dead_code, reason = "shared with the Java tests")]
 #[path = "java/peers.rs"]
@@ -41,6 +37,7 @@ mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]
 #[path = "amqp/rabbit.rs"]
 mod rabbit;
+mod site;
 mod soak;
 
 type TestResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -5,9 +5,6 @@
 
 #[expect(dead_code, reason = "shared with the fault tests")]
 mod cluster;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "../shared/harness.rs"]
-mod harness;
 mod logins;
 mod routes;
 
@@ -16,9 +13,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
+use weida_testkit::{Gateway, http_get};
 
 use crate::kafka::cluster::Client;
-use crate::kafka::harness::{Gateway, http_get};
 
 /// The time limit of each step. It covers the 30 s after which a refused login is retried.
 const STEP: Duration = Duration::from_secs(90);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::process::Command;
-use weida_testkit::{Process, Ready, TestCa, bin, eventually_some, free_address};
+use weida_testkit::{Gateway, Process, Ready, TestCa, eventually_some, free_address};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -103,12 +103,8 @@ async fn pod_logs_in_with_keys_that_are_discovered_with_the_gateways_own_token()
              on_unroutable = 'drop'"
         ),
     );
-    let gateway = Process::builder(bin("weida-gateway").unwrap())
-        .args(["--config", "gateway.toml", "run"])
-        .current_dir(folder)
-        .ready(Ready::Line("LIF001".to_owned()))
-        .ready_within(TIMEOUT);
-    let gateway = gateway.spawn().await.unwrap();
+    let gateway = Gateway::builder_in(folder).ready_within(TIMEOUT);
+    let gateway = gateway.start().await;
     let status = async |topic: &str, token: &str| {
         let url = format!("http://{web}/{topic}");
         post(folder, &url, token, &json!({})).await.0
@@ -116,7 +112,12 @@ async fn pod_logs_in_with_keys_that_are_discovered_with_the_gateways_own_token()
     // The API server creates the role that may read its keys after it has started.
     let answer = async || Some(status("default/a", &pod).await).filter(|status| status != "503");
     let answer = eventually_some(answer, TIMEOUT).await;
-    assert_eq!(answer.as_deref(), Some("202"), "{:?}", gateway.stderr());
+    assert_eq!(
+        answer.as_deref(),
+        Some("202"),
+        "{:?}",
+        gateway.process.stderr()
+    );
     assert_eq!(status("other/a", &pod).await, "403");
     assert_eq!(status("default/a", &own).await, "401", "another audience");
 }

@@ -8,17 +8,12 @@ mod broker_scenarios;
 mod capture;
 mod certificates;
 mod clients;
-#[path = "../shared/counting_peer.rs"]
-mod counting_peer;
 mod crashes;
 mod cross_protocol;
 mod durable_links;
 mod endurance;
 mod examples;
 mod fidelity;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../shared/harness.rs"]
-mod harness;
 mod identity;
 mod killed;
 mod large_messages;
@@ -34,11 +29,6 @@ mod nats;
 mod outages;
 mod quickstart;
 mod rabbit;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../shared/raw_mqtt.rs"]
-mod raw_mqtt;
-#[path = "../shared/raw_server.rs"]
-mod raw_server;
 mod reloads;
 mod requests;
 #[path = "../shared/rumqttd.rs"]
@@ -47,5 +37,3 @@ mod shutdown;
 mod sockets;
 mod spool;
 mod traces;
-#[path = "../shared/zmq_config.rs"]
-mod zmq_config;

@@ -2,12 +2,6 @@
 
 mod devices;
 mod fixture;
-#[expect(dead_code, reason = "shared with the cluster benchmark")]
-#[path = "../shared/fleet.rs"]
-mod fleet;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "../shared/harness.rs"]
-mod harness;
 #[expect(dead_code, reason = "shared with the Kafka tests")]
 #[path = "kafka/cluster.rs"]
 mod kafka;
@@ -17,15 +11,11 @@ mod mosquitto;
 #[expect(dead_code, reason = "shared with the AMQP tests")]
 #[path = "amqp/rabbit.rs"]
 mod rabbit;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "../shared/raw_mqtt.rs"]
-mod raw_mqtt;
 
 use serde_json::json;
-use weida_testkit::{TcpRelay, eventually};
+use weida_testkit::{TIMEOUT, TcpRelay, eventually};
 
 use crate::workers::fixture::{BATCH, Fixture, Source, Worker};
-use crate::workers::harness::TIMEOUT;
 
 const SHARED_SUBSCRIPTION: &str = "topic = 'in', shared = 'workers'";
 const SHARED_CONSUMER: &str = "stream = 'IN', consumer = 'workers', provision = 'ensure'";

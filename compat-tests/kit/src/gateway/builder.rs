@@ -20,7 +20,7 @@ use crate::{Process, ProcessBuilder, Ready, SpawnError, TIMEOUT, bin};
 #[must_use]
 pub struct GatewayBuilder {
     folder: PathBuf,
-    _temporary: Option<Arc<TempDir>>,
+    temporary: Option<Arc<TempDir>>,
     program: Option<PathBuf>,
     wrapper: Vec<OsString>,
     arguments: Vec<OsString>,
@@ -35,7 +35,7 @@ impl GatewayBuilder {
         let arguments = format!("--config {CONFIG_FILE} --log-format json --log info run");
         Self {
             folder,
-            _temporary: None,
+            temporary: None,
             program: None,
             wrapper: Vec::new(),
             arguments: to_os_strings(arguments.split(' ')),
@@ -50,7 +50,7 @@ impl GatewayBuilder {
         let folder = tempfile::tempdir().expect("a temporary folder can be created");
         let builder = Self::new(folder.path().to_owned());
         Self {
-            _temporary: Some(Arc::new(folder)),
+            temporary: Some(Arc::new(folder)),
             ..builder
         }
     }
@@ -178,7 +178,7 @@ impl GatewayBuilder {
     }
 
     /// Returns the bare process, for a gateway that will not log that it is ready: one that fails
-    /// or waits, or whose log level is above `info`. The builder must outlive the process.
+    /// or waits, or whose log level is above `info`.
     pub fn process(&self) -> ProcessBuilder {
         let mut process = match self.wrapper.split_first() {
             Some((wrapper, rest)) => Process::builder(wrapper).args(rest).arg(self.binary()),
@@ -190,6 +190,7 @@ impl GatewayBuilder {
         process
             .args(&self.arguments)
             .current_dir(&self.folder)
+            .keep_dir(self.temporary.clone())
             .ready_within(self.ready_within)
             .grace(self.grace)
     }

@@ -1,65 +1,44 @@
 //! Runs all cases concurrently on one gateway. Each case has its own topics and client IDs.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::time::Duration;
 
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode, Version};
-use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin};
+use weida_testkit::{Gateway, NatsServer, NatsVersion};
 
 use crate::conformance::client::{Client, ConnectOptions, message};
 
 pub(crate) struct TestGateway {
     pub(crate) addr: SocketAddr,
-    _process: Process,
+    _gateway: Gateway,
     _nats: Option<NatsServer>,
-    _data: tempfile::TempDir,
 }
 
 impl TestGateway {
     /// Starts a gateway with `conformance.toml`, overriding only its ports and data directory.
     /// `WEIDA_CLUSTER` makes it the active gateway of a cluster.
     pub(crate) async fn start() -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let mut configuration = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance.toml");
+        let mut config = include_str!("../../../conformance.toml").to_owned();
         let mut nats = None;
         if std::env::var_os("WEIDA_CLUSTER").is_some() {
             let url = nats
                 .insert(NatsServer::start(NatsVersion::Current).await)
                 .url();
-            let text = std::fs::read_to_string(&configuration).unwrap()
-                + &format!(
-                    "[cluster]\nname = 'c'\nbroker = 'nats'\nreplicas = 1\n\
+            config += &format!(
+                "[cluster]\nname = 'c'\nbroker = 'nats'\nreplicas = 1\n\
                      bind = '127.0.0.1:0'\n[[broker]]\nname = 'nats'\nurl = '{url}'\n"
-                );
-            configuration = data.path().join("cluster.toml");
-            std::fs::write(&configuration, text).unwrap();
+            );
         }
-        let process = Process::builder(bin("weida-gateway").unwrap())
-            .arg("--config")
-            .arg(configuration)
-            .args(["--log-format", "json", "run"])
-            .env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", data.path())
+        let gateway = Gateway::builder()
+            .config(&config)
+            .env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", "data")
             .env("WEIDA_GATEWAY__ADMIN__BIND", "127.0.0.1:0")
             .env("WEIDA_GATEWAY__LISTENER__MQTT__BIND", "127.0.0.1:0")
-            .ready(Ready::Line("ready".to_owned()))
-            .ready_within(Duration::from_secs(30))
-            .grace(Duration::from_secs(12))
-            .spawn()
-            .await
-            .unwrap();
-        let lines = process.stderr();
-        let bound = lines
-            .iter()
-            .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
-            .find(|line| line["msg"] == "listening" && line["listener"] == "mqtt")
-            .unwrap_or_else(|| panic!("no listener in {lines:#?}"));
-        let addr = bound["addr"].as_str().unwrap().parse().unwrap();
+            .start()
+            .await;
         Self {
-            addr,
-            _process: process,
+            addr: gateway.mqtt_address(),
+            _gateway: gateway,
             _nats: nats,
-            _data: data,
         }
     }
 }

@@ -4,9 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
-use weida_testkit::{Process, Ready, bin, eventually, free_port};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, TIMEOUT, bin, eventually, free_port, run_command};
 
 /// SHA-256 of `only-looks`.
 const DIGEST: &str = "e2f53b4aad1d3ef0fca0d20aca4bb9cad0824ff168f0057a668f559fd0188831";
@@ -82,14 +80,7 @@ bind = "127.0.0.1:{port}"
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     std::fs::set_permissions(path("tokens"), mode).unwrap();
     let guarded = configuration("token_file = \"tokens\"");
-    std::fs::write(path("gateway.toml"), guarded).unwrap();
-    let running = Process::builder(gateway)
-        .args(["-c", &path("gateway.toml"), "--log", "info", "run"])
-        .ready(Ready::Line("ready".to_owned()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap();
+    let running = Gateway::run_in(folder.path().to_owned(), &guarded).await;
     assert_eq!(
         request_status(port, "GET /api/v1/routes/up", "only-looks"),
         200

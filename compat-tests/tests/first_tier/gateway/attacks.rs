@@ -19,12 +19,12 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
-use weida_testkit::{bin, eventually_some};
+use weida_compat_tests::report;
+use weida_testkit::{TIMEOUT, bin, eventually_some, is_long, run_command};
 
 use self::client::Client;
 use self::fixture::{Fixture, MEMORY_MAX_MIB};
 use self::listener::{Direction, Listener, Login};
-use crate::gateway::harness::{TIMEOUT, is_long, report, run_command};
 use crate::gateway::many_clients::allow_open_files;
 
 /// Runs `attack` against the listeners that `applies` selects, and names all that fail.

@@ -1,16 +1,9 @@
 //! rumqttc against the gateway binary, with the scenarios that every MQTT client runs.
 
-#[path = "../../shared/clients/harness.rs"]
-mod harness;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../../shared/clients/peer.rs"]
-mod peer;
 mod rumqttc;
-#[path = "../../shared/clients/scenarios.rs"]
-mod scenarios;
 
-use peer::Version::{V5, V311};
-use scenarios::run_all;
+use weida_compat_tests::clients::Version::{V5, V311};
+use weida_compat_tests::clients::run_all;
 
 #[tokio::test]
 async fn clients_rumqttc_v4() {

@@ -1,8 +1,6 @@
 //! Checks memory use against an AMQP 0-9-1 broker that resets every connection.
 
-use weida_testkit::{TcpRelay, eventually, free_port};
-
-use crate::gateway::harness::{Gateway, TIMEOUT};
+use weida_testkit::{Gateway, TIMEOUT, TcpRelay, eventually, free_port};
 
 /// Every connection is reset during its handshake. The 10,000 attempts are spread over many
 /// brokers, because one would take minutes.

@@ -9,10 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::{Process, Ready, Signal, bin, free_address};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, base_config, wait_for_exit};
-use crate::gateway::raw_mqtt::{Client, puback, publish};
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{Gateway, Process, Ready, Signal, TIMEOUT, bin, free_address};
 
 const RECEIVED: &str = r#"weida_gateway_route_received_total{route="down"}"#;
 
@@ -121,7 +120,7 @@ async fn pusher_receives_a_report_after_the_subscriber_acknowledges() {
 /// Stops a hub with SIGTERM, and restarts it at the same address with an ACL rule for every peer.
 async fn restart(mut hub_process: Gateway, folder: &Path) -> Gateway {
     hub_process.process.signal(Signal::Term).unwrap();
-    assert_eq!(wait_for_exit(&mut hub_process, TIMEOUT).await, Some(0));
+    assert_eq!(hub_process.wait_for_exit(TIMEOUT).await, Some(0));
     let bind = hub_process.weida.split_once('@').unwrap().1;
     Gateway::run_in(folder.to_owned(), &hub_config(bind, "peer:*")).await
 }

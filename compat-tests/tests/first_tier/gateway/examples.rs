@@ -1,9 +1,7 @@
 //! Runs the example programs. `cargo test --workspace` builds them; before a run with
 //! `--test gateway` alone, use `cargo build --workspace --examples`.
 
-use weida_testkit::{Process, bin};
-
-use crate::gateway::harness::TIMEOUT;
+use weida_testkit::{Process, TIMEOUT, bin};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_and_refuse_examples_run_to_completion() {

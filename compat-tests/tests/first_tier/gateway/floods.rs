@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_testkit::{bin, free_port};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, run_command};
-use crate::gateway::raw_mqtt::{connect, encode_string, packet, session};
+use weida_testkit::raw_mqtt::{connect, encode_string, packet, session};
+use weida_testkit::{Gateway, TIMEOUT, bin, free_port, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drops_for_a_client_that_does_not_read_are_counted() {

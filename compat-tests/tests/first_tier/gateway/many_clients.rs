@@ -9,11 +9,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use weida::{Identity, Runtime, RuntimeConfig};
-use weida_testkit::{TestCa, eventually, eventually_some};
-
-use crate::gateway::counting_peer::Peer;
-use crate::gateway::harness::{Gateway, TIMEOUT, base_config, is_long, report};
-use crate::gateway::raw_mqtt::{Client, puback, publish};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::report;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{Gateway, TIMEOUT, TestCa, eventually, eventually_some, is_long};
 
 const MIB: f64 = 1024.0 * 1024.0;
 

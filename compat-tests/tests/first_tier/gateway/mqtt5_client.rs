@@ -10,8 +10,7 @@ use weida_mqtt::codec::{
     ReasonCode, Subscribe, SubscribeFilters, SubscribeOptions, SubscribeProperties, TopicFilter,
     TopicName, Version,
 };
-
-use crate::gateway::harness::TIMEOUT;
+use weida_testkit::TIMEOUT;
 
 pub(crate) struct Client {
     stream: TcpStream,

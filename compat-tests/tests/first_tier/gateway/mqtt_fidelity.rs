@@ -9,8 +9,9 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, TestRunner};
 use weida_mqtt::codec::{MessageProperties, Publish, QoS, TopicName, UserProperties, Utf8Bytes};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, is_long};
 
-use crate::gateway::harness::{Gateway, base_config, is_long};
 use crate::gateway::mqtt_mirrors::{LISTENER, PULL, WEIDA, route};
 use crate::gateway::mqtt5_client::{Client, message};
 

@@ -1,8 +1,8 @@
 //! Retained messages are restored to a side that has lost them. A gateway plays the broker.
 
-use weida_testkit::free_port;
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, TIMEOUT, free_port};
 
-use crate::gateway::harness::{Gateway, TIMEOUT, base_config};
 use crate::gateway::mqtt5_client::{Client, message};
 
 /// A weida listener that any gateway may push to.

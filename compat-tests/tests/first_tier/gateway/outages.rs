@@ -1,10 +1,9 @@
 //! Recovery after a destination was unavailable.
 
-use weida_testkit::eventually;
-
-use crate::gateway::counting_peer::Peer;
-use crate::gateway::harness::{Gateway, TIMEOUT, base_config};
-use crate::gateway::raw_mqtt::{Client, publish};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, publish};
+use weida_testkit::{Gateway, TIMEOUT, eventually};
 
 /// The route applies backpressure while its destination is down, and recovers without intervention.
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use weida_testkit::{Process, Ready, bin};
+use weida_testkit::Gateway;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MESSAGES: usize = 200;
@@ -71,17 +71,8 @@ async fn assert_route_delivers_every_payload(
          [[route]]\nname = 'test'\nfrom = {}\nto = {}\ndelivery = '{delivery}'\n",
         from.tables, to.tables, from.route_end, to.route_end,
     );
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
-    let _gateway = Process::builder(bin("weida-gateway").unwrap())
-        .args(["--config", "gateway.toml", "--log-format", "json", "run"])
-        .current_dir(folder.path())
-        .ready(Ready::Line("\"ready\"".to_owned()))
-        .ready_within(TIMEOUT)
-        .grace(Duration::ZERO)
-        .spawn()
-        .await
-        .unwrap();
+    let builder = Gateway::builder().config(&config).grace(Duration::ZERO);
+    let _gateway = builder.start().await;
 
     let exchange = async {
         // The first probe that arrives shows that both peers are connected and subscribed.

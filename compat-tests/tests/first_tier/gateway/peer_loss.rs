@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, eventually_some, free_port};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, eventually_some, free_port, run_command,
+};
 
 /// A killed peer is detected after the idle timeout of 30 s. The rest is margin for a busy machine.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(75);

@@ -5,9 +5,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weida_broker_published::{Broker, BrokerConfig};
 use weida_published as published;
-use weida_testkit::{bin, eventually};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, base_config, run_command};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, TIMEOUT, bin, eventually, run_command};
 
 const PROCESSED: published::CursorLevel =
     published::CursorLevel::Known(published::Acknowledgement::Processed);

@@ -1,9 +1,8 @@
 //! A configuration reload that fails in part.
 
-use weida_testkit::free_port;
+use weida_testkit::gateway::{GENERATION, reloads_series};
+use weida_testkit::{Gateway, TIMEOUT, free_port};
 use weida_zmq::{Context, PushSocket};
-
-use crate::gateway::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads_series};
 
 /// A socket that a reload failed to bind is bound by a later reload, even if the configuration is
 /// unchanged.
@@ -51,7 +50,7 @@ bind = "127.0.0.1:{admin}"
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &configuration("1MiB")).await;
     std::fs::remove_dir_all(&run).unwrap();
     let next = configuration("512KiB");
-    reload(&mut gateway, folder.path(), &next);
+    gateway.reload(&next);
     gateway.wait_for_metric(GENERATION, 2.0).await;
     assert!(
         gateway
@@ -60,13 +59,13 @@ bind = "127.0.0.1:{admin}"
             .await
             .is_some()
     );
-    reload(&mut gateway, folder.path(), &next);
+    gateway.reload(&next);
     gateway
         .wait_for_metric(&reloads_series("unchanged"), 1.0)
         .await;
 
     std::fs::create_dir(&run).unwrap();
-    reload(&mut gateway, folder.path(), &next);
+    gateway.reload(&next);
     gateway.wait_for_metric(GENERATION, 3.0).await;
     let push = PushSocket::new(&Context::new()).unwrap();
     let jobs = format!("ipc://{}", run.join("jobs").display());
@@ -74,7 +73,7 @@ bind = "127.0.0.1:{admin}"
     push.send("dig").await.unwrap();
     let received = r#"weida_gateway_route_received_total{route="work"}"#;
     gateway.wait_for_metric(received, 1.0).await;
-    reload(&mut gateway, folder.path(), &next);
+    gateway.reload(&next);
     gateway
         .wait_for_metric(&reloads_series("unchanged"), 2.0)
         .await;

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Signal, eventually};
-
-use crate::gateway::harness::{Gateway, TIMEOUT, wait_for_exit};
+use weida_testkit::{Gateway, Signal, TIMEOUT, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigint_drains_and_exits_0() {
     let mut gateway = Gateway::quickstart(&[]).await;
     gateway.process.signal(Signal::Int).unwrap();
     assert_eq!(
-        wait_for_exit(&mut gateway, Duration::from_secs(10)).await,
+        gateway.wait_for_exit(Duration::from_secs(10)).await,
         Some(0)
     );
     let line = gateway.process.wait_for_line("delivered", TIMEOUT).await;
@@ -25,10 +23,7 @@ async fn sigquit_dumps_the_state_and_exits_immediately() {
     let mut gateway = Gateway::quickstart(&[]).await;
     let start = Instant::now();
     gateway.process.signal(Signal::Quit).unwrap();
-    assert_eq!(
-        wait_for_exit(&mut gateway, Duration::from_secs(5)).await,
-        Some(4)
-    );
+    assert_eq!(gateway.wait_for_exit(Duration::from_secs(5)).await, Some(4));
     assert!(start.elapsed() < Duration::from_secs(3), "no drain");
     let dumped = |text: &str| {
         gateway

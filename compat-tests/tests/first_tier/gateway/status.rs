@@ -1,8 +1,6 @@
 //! The `status` command as a probe for scripts.
 
-use weida_testkit::bin;
-
-use crate::gateway::harness::{Gateway, run_command};
+use weida_testkit::{Gateway, bin, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_works_as_a_probe() {

@@ -7,13 +7,12 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use tokio::time::timeout;
+use weida_compat_tests::zmq_config::{endpoint, listener, route, start};
+use weida_testkit::{Gateway, TIMEOUT};
 use weida_zmq::{
     Context, DealerSocket, Message, PairSocket, PubSocket, PullSocket, PushSocket, RouterSocket,
     SocketRecv, SocketSend, SubSocket,
 };
-
-use crate::gateway::harness::{Gateway, TIMEOUT};
-use crate::gateway::zmq_config::{endpoint, listener, route, start};
 
 /// The prefix of one subscriber. It ends with a separator, so a gateway narrows its weida filter.
 const PREFIX: &str = "a.b.";

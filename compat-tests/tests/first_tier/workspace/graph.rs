@@ -50,7 +50,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("weida-testkit", &["weida-core", "weida-engine"]),
     ("weida-identity-tests", &[]),
-    ("weida-compat-tests", &[]),
+    ("weida-compat-tests", &["weida", "weida-testkit"]),
 ];
 
 /// The crates that each crate must not depend on, even indirectly.

@@ -15,10 +15,10 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use tokio::time::timeout;
-use weida_testkit::{Process, free_port};
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, free_port, run_command};
 
 use self::generators::{Message10, Message091, message_10, message_091};
-use crate::amqp::gateway::{Gateway, python, run_command, script};
 use crate::amqp::harness::{TIMEOUT, long_or_short};
 use crate::amqp::rabbit::{Client, Rabbit};
 

@@ -5,10 +5,9 @@ use std::ops::Range;
 use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions, ExchangeDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, ExchangeKind};
-use weida_testkit::{Signal, eventually_some};
+use weida_testkit::{Gateway, Signal, eventually_some, http_get};
 
 use crate::amqp::fidelity::{configuration, route};
-use crate::amqp::gateway::{Gateway, http_get, wait_for_exit};
 use crate::amqp::harness::TIMEOUT;
 use crate::amqp::rabbit::{Client, Rabbit};
 
@@ -47,7 +46,7 @@ async fn start(folder: &std::path::Path, configuration: &str) -> Gateway {
 
 async fn stop(mut gateway: Gateway) {
     gateway.process.signal(Signal::Term).unwrap();
-    assert_eq!(wait_for_exit(&mut gateway, TIMEOUT).await, Some(0));
+    assert_eq!(gateway.wait_for_exit(TIMEOUT).await, Some(0));
 }
 
 const READERS: [&str; 2] = ["v091", "v10"];

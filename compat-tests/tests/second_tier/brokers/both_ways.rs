@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::Version;
 use weida_mqtt::config::VersionChoice;
-use weida_testkit::{Process, Ready, bin, free_port};
+use weida_testkit::{Gateway, Process, Ready, free_port};
 
 use crate::brokers::harness::{
     Mosquitto, TIMEOUT, TestClient, broker, envelope, publish, sink, source, subscriber,
@@ -140,20 +140,8 @@ async fn aedes_both_ways() {
 /// The broker is a gateway itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_gateway_both_ways() {
-    let gateway = Process::builder(bin("weida-gateway").unwrap())
-        .args(["quickstart", "--data-dir", "data", "--json"])
-        .args(["--mqtt", "127.0.0.1:0", "--weida", "127.0.0.1:0"])
-        .args(["--admin", "127.0.0.1:0"])
-        .ready(Ready::Line("\"schema\"".to_owned()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap();
-    let lines = gateway.stdout();
-    let line = lines.iter().find(|line| line.starts_with('{')).unwrap();
-    let ready: serde_json::Value = serde_json::from_str(line).unwrap();
-    let address = ready["mqtt"].as_str().unwrap();
-    let port = address.rsplit(':').next().unwrap().parse().unwrap();
+    let gateway = Gateway::quickstart(&[]).await;
+    let port = gateway.mqtt_port;
     assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V5).await;
 }
 

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, free_port};
-
-use crate::clients::harness::{port, run};
+use weida_testkit::{Gateway, Process, Ready, free_port};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -58,8 +56,8 @@ async fn expect(subscriber: &Process, message: &str) {
 async fn mosquitto_bridge_has_no_echo_keeps_retain_and_reports_its_state() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
-    let gateway = run(folder.path()).await;
-    let centre = port(&gateway, "mqtt");
+    let gateway = Gateway::builder_in(folder.path()).start().await;
+    let centre = gateway.mqtt_port;
     let monitor = subscriber(centre, "$SYS/broker/connection/+/state").await;
     for version in ["mqttv31", "mqttv311", "mqttv50"] {
         let site = free_port();

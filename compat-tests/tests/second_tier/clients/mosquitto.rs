@@ -6,8 +6,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
-
-use crate::clients::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT, Version};
+use weida_compat_tests::clients::{ClientDriver, Connect, Message, STEP_TIMEOUT, Version};
 
 /// The prefix of an output line that contains a message.
 const MESSAGE: &str = "MESSAGE ";

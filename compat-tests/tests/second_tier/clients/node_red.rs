@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-use weida_testkit::{Process, Ready};
+use weida_testkit::{Gateway, Process, Ready};
 
 use crate::clients::bridges::{TIMEOUT, publish};
-use crate::clients::harness::{port, run};
 use crate::clients::script::cache;
 
 const CONFIGURATION: &str = r##"
@@ -31,8 +30,8 @@ subscribe = ["#"]
 async fn node_red_flow_subscribes_and_publishes() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
-    let gateway = run(folder.path()).await;
-    let port = port(&gateway, "mqtt");
+    let gateway = Gateway::builder_in(folder.path()).start().await;
+    let port = gateway.mqtt_port;
     let mut flow = vec![json!({ "id": "tab", "type": "tab" })];
     for version in [4, 5] {
         let [broker, input, output] = ["broker", "in", "out"].map(|id| format!("{id}{version}"));

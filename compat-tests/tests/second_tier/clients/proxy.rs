@@ -1,9 +1,8 @@
 //! A listener behind nginx, which sends version 1 of the PROXY header.
 
-use weida_testkit::{Process, Ready, free_port};
+use weida_testkit::{Gateway, Process, Ready, free_port};
 
 use crate::clients::bridges::{TIMEOUT, publish};
-use crate::clients::harness::{port, run};
 
 const CONFIGURATION: &str = r##"
 [gateway]
@@ -25,9 +24,9 @@ publish = ["open"]
 async fn client_behind_nginx_keeps_its_address() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
-    let gateway = run(folder.path()).await;
+    let gateway = Gateway::builder_in(folder.path()).start().await;
     let front = free_port();
-    let back = port(&gateway, "mqtt");
+    let back = gateway.mqtt_port;
     let config = format!(
         "load_module /usr/lib/nginx/modules/ngx_stream_module.so;
          daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
@@ -48,6 +47,7 @@ async fn client_behind_nginx_keeps_its_address() {
     // The log of a rejected publish has the client's address.
     publish(front, "-t secret -m x -V 5 -A 127.0.0.7").await;
     let line = gateway
+        .process
         .wait_for_line("publish refused", TIMEOUT)
         .await
         .unwrap();

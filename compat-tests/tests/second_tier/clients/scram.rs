@@ -4,9 +4,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
-use weida_testkit::bin;
+use weida_testkit::{Gateway, bin};
 
-use crate::clients::harness::{port, run};
 use crate::clients::script::Script;
 
 const CONFIGURATION: &str = r##"
@@ -41,12 +40,12 @@ async fn mqtt_js_authenticates_with_scram() {
     drop(input);
     assert!(passwd.wait().unwrap().success());
     std::fs::write(folder.path().join("gateway.toml"), CONFIGURATION).unwrap();
-    let gateway = run(folder.path()).await;
+    let gateway = Gateway::builder_in(folder.path()).start().await;
     let mut client = Script::mqtt_js();
     let connect = |password: &str| {
         json!({
             "do": "connect", "as": "c", "version": 5, "clean": true, "expiry": 0,
-            "port": port(&gateway, "mqtt"),
+            "port": gateway.mqtt_port,
             "scram": {"user": "ann", "password": password},
         })
     };

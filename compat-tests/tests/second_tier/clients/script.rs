@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
-
-use crate::clients::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT};
+use weida_compat_tests::clients::{ClientDriver, Connect, Message, STEP_TIMEOUT};
 
 pub(crate) struct Script {
     input: ChildStdin,

@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 
 use tempfile::TempDir;
-use weida_testkit::{NatsServer, Process, Ready, free_address};
+use weida_testkit::{NatsServer, Process, Ready, TIMEOUT, free_address};
 
-use crate::faults::harness::TIMEOUT;
 use crate::faults::java::{Artemis, BrokerJ};
 use crate::faults::rabbit::Rabbit;
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::json;
 use weida::ServerTls;
-use weida_testkit::{NatsServer, NatsVersion, bin, free_address};
+use weida_compat_tests::report;
+use weida_testkit::{NatsServer, NatsVersion, bin, free_address, run_command};
 use weida_zmq::{Security, curve_keypair, z85};
 
 use crate::faults::consumer::{Consumer, jetstream};
@@ -16,10 +17,9 @@ use crate::faults::deployment::Deployment;
 use crate::faults::driver;
 use crate::faults::flow::Guarantee::{AtLeastOnce, AtMostOnce};
 use crate::faults::flow::MessageSeries;
-use crate::faults::gateway::Gateway;
-use crate::faults::harness::{report, run_command};
 use crate::faults::producer::{LOGIN, Producer};
 use crate::faults::rabbit::Rabbit;
+use crate::faults::site::Site;
 
 /// The brokers that all recipes share.
 #[derive(Clone, Copy)]
@@ -46,7 +46,7 @@ impl Recipe {
             peer: None,
         };
         for name in &["gateway", "hub"][..configs.len()] {
-            let gateway = Gateway::new(recipe.deployment.dir.path(), name);
+            let gateway = Site::new(recipe.deployment.dir.path(), name);
             gateway.write_file("rabbitmq.password", "guest");
             gateway.write_file("nats.password", "unused");
             gateway.write_file("webhook.token", "unused");
@@ -268,7 +268,7 @@ impl Recipe {
 }
 
 /// Creates the password file of a gateway, with [`LOGIN`].
-async fn add_user(gateway: &Gateway) {
+async fn add_user(gateway: &Site) {
     let file = gateway.dir.join("passwd");
     let (user, password) = LOGIN;
     let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];

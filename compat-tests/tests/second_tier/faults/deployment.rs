@@ -18,8 +18,8 @@ use crate::faults::broker::{Broker, Mosquitto};
 use crate::faults::consumer::Consumer;
 use crate::faults::driver::Fault;
 use crate::faults::flow::{Flows, MessageSeries};
-use crate::faults::gateway::Gateway;
 use crate::faults::producer::Producer;
+use crate::faults::site::Site;
 
 /// The one-way delay of a link. It keeps messages in flight long enough for faults to hit them.
 const LATENCY: Duration = Duration::from_millis(10);
@@ -66,7 +66,7 @@ impl Link {
 
 pub(crate) struct Deployment {
     pub(crate) flows: Flows,
-    pub(crate) gateways: Vec<Gateway>,
+    pub(crate) gateways: Vec<Site>,
     pub(crate) links: BTreeMap<String, Link>,
     /// Whether each consumer that the driver can disconnect is currently connected.
     pub(crate) presence: BTreeMap<String, watch::Sender<bool>>,

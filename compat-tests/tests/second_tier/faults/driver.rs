@@ -8,13 +8,12 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{Signal, eventually};
+use weida_testkit::{Signal, eventually, is_long};
 
 use crate::faults::TestResult;
 use crate::faults::broker::Broker;
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::flow::{MessageSeries, parse, summarize};
-use crate::faults::harness::is_long;
 use crate::faults::pairs::{EditableRoutes, flow_name};
 
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.

@@ -4,7 +4,8 @@
 //! times. `WEIDA_KAFKA_FAULTS` sets the number of faults.
 
 use serde_json::json;
-use weida_testkit::Signal;
+use weida_compat_tests::report;
+use weida_testkit::{Signal, is_long};
 
 use crate::faults::TestResult;
 use crate::faults::broker::Broker;
@@ -12,10 +13,9 @@ use crate::faults::consumer::Consumer;
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver::{self, Fault};
 use crate::faults::flow::{Flows, Guarantee, MessageSeries};
-use crate::faults::gateway::Gateway;
-use crate::faults::harness::{is_long, report};
 use crate::faults::kafka_cluster::{Client, Kafka};
 use crate::faults::producer::{Producer, next_burst};
+use crate::faults::site::Site;
 
 /// Writes a flow to a topic, with the flow's name as the key.
 pub(crate) async fn produce(client: &Client, topic: &str, flow: &MessageSeries) -> TestResult {
@@ -80,7 +80,7 @@ async fn two_gateways_lose_nothing_at_three_brokers() {
         flow
     };
     for name in ["east", "west"] {
-        let gateway = Gateway::new(deployment.dir.path(), name);
+        let gateway = Site::new(deployment.dir.path(), name);
         gateway.configure(&format!(
             "gateway.data_dir = 'data'
              broker = [

@@ -12,19 +12,19 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
 use serde_json::json;
-use weida_testkit::{NatsServer, NatsVersion, free_address};
+use weida_compat_tests::report;
+use weida_testkit::{NatsServer, NatsVersion, free_address, is_long};
 
 use crate::faults::broker::Broker;
 use crate::faults::consumer::{Consumer, jetstream};
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver;
 use crate::faults::flow::{Guarantee, MessageSeries};
-use crate::faults::gateway::Gateway;
-use crate::faults::harness::{is_long, report};
 use crate::faults::java::{Artemis, BrokerJ};
 use crate::faults::kafka_cluster::{Client, Kafka};
 use crate::faults::producer::Producer;
 use crate::faults::rabbit::Rabbit;
+use crate::faults::site::Site;
 
 /// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens
 /// a filter by replacing `LAST`.
@@ -471,8 +471,8 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
     let post = free_address();
     let webhook = free_address();
-    let gateway = Gateway::new(deployment.dir.path(), "gateway");
-    let hub = Gateway::new(deployment.dir.path(), "hub");
+    let gateway = Site::new(deployment.dir.path(), "gateway");
+    let hub = Site::new(deployment.dir.path(), "hub");
     let hub_url = deployment
         .weida_proxy("hub", &hub.fingerprint, hub_weida)
         .await;

@@ -20,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 use weida::{
     Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
+use weida_testkit::TIMEOUT;
 
 use crate::faults::TestResult;
 use crate::faults::flow::{Flows, MessageSeries};
-use crate::faults::harness::TIMEOUT;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
+use weida_compat_tests::report;
 
 use self::churn::Churn;
 use self::usage::Sample;
 use crate::faults::TestResult;
 use crate::faults::driver::{self, Driver, Fault};
 use crate::faults::flow::Guarantee;
-use crate::faults::harness::report;
 use crate::faults::pairs::{Selection, deploy};
 
 /// The number of points in the plot.

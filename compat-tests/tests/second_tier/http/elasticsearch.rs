@@ -126,15 +126,18 @@ async fn index_through_failures(changes: &[(&str, &str)], failures: &[&str]) -> 
         .await;
     }
     mosquitto.publish([("plant/7", r#"{"n": "x"}"#)]).await;
-    let letters = gateway.wait_for("/api/v1/deadletters", MAPPING_ERROR).await;
+    let letters = gateway
+        .wait_for_page("/api/v1/deadletters", MAPPING_ERROR, TIMEOUT)
+        .await;
     assert_eq!(letters.matches("400 Bad Request").count(), 1, "{letters}");
     gateway
-        .wait_for(
+        .wait_for_page(
             "/metrics",
             &format!(
                 "route_delivered_total{{route=\"readings\"}} {}\n",
                 expected.len()
             ),
+            TIMEOUT,
         )
         .await;
     assert_eq!(index.lock().unwrap().numbers(), expected);

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use weida_testkit::{Process, Ready, TestCert, bin, eventually_some, free_address};
+use weida_testkit::{Gateway, Process, Ready, TestCert, free_address};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 /// The content of every secret file.
@@ -92,40 +92,17 @@ impl Folder {
     }
 
     pub(crate) async fn gateway(&self, config: &str, variables: &[(&str, &str)]) -> Gateway {
-        let admin = free_address();
         let settings = "gateway.data_dir = 'data'\nstore.min_free_disk = '0B'";
-        let config = format!("{settings}\nadmin.bind = '{admin}'\n{config}");
-        self.write("gateway.toml", &config);
-        let mut process = Process::builder(bin("weida-gateway").unwrap())
-            .args(["--config", "gateway.toml", "run"])
-            .current_dir(self.0.path())
-            .ready(Ready::Line("LIF001".to_owned()))
+        let config = format!("{settings}\nadmin.bind = '127.0.0.1:0'\n{config}");
+        let mut builder = Gateway::builder_in(self.0.path())
+            .config(&config)
+            .grace(Duration::ZERO)
             .ready_within(TIMEOUT);
         let inherited = ["http_proxy", "https_proxy", "no_proxy", "NO_PROXY"].map(|n| (n, ""));
         for (name, value) in inherited.iter().chain(variables) {
-            process = process.env(name, value);
+            builder = builder.env(name, value);
         }
-        Gateway {
-            process: process.spawn().await.unwrap(),
-            admin,
-        }
-    }
-}
-
-pub(crate) struct Gateway {
-    pub(crate) process: Process,
-    pub(crate) admin: SocketAddr,
-}
-
-impl Gateway {
-    /// Waits until a page of the admin API contains `text`, and returns the page.
-    pub(crate) async fn wait_for(&self, path: &str, text: &str) -> String {
-        let page =
-            async || Some(request(self.admin, "GET", path).await).filter(|p| p.contains(text));
-        match eventually_some(page, TIMEOUT).await {
-            Some(page) => page,
-            None => panic!("no {text:?} in {}", request(self.admin, "GET", path).await),
-        }
+        builder.start().await
     }
 }
 

@@ -2,9 +2,9 @@ use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use weida_testkit::{Process, eventually_some, free_address};
+use weida_testkit::{Gateway, Process, eventually_some, free_address};
 
-use crate::http::harness::{Folder, Gateway, Mosquitto, PASSWORD, TIMEOUT, recipe, request};
+use crate::http::harness::{Folder, Mosquitto, PASSWORD, TIMEOUT, recipe, request};
 
 /// The recipe with its servers.
 struct Plant {
@@ -101,7 +101,10 @@ async fn every_point_is_stored_once_with_its_arrival_time_across_an_outage() {
     plant.influxdb.kill().unwrap();
     plant.mosquitto.publish((4000..10_000).map(reading)).await;
     let received = "route_received_total{route=\"readings\"} 10000\n";
-    plant.gateway.wait_for("/metrics", received).await;
+    plant
+        .gateway
+        .wait_for_page("/metrics", received, TIMEOUT)
+        .await;
     let restarted = now();
     plant.influxdb = start_influxdb(&plant.folder, plant.address).await;
     let mut points = plant.points(10_000).await;
@@ -140,7 +143,7 @@ async fn names_and_text_are_escaped_and_only_a_conflicting_point_is_dead_lettere
         .await;
     let letters = plant
         .gateway
-        .wait_for("/api/v1/deadletters", "field type conflict")
+        .wait_for_page("/api/v1/deadletters", "field type conflict", TIMEOUT)
         .await;
     assert_eq!(letters.matches("field type conflict").count(), 1);
     let points = plant.points(3).await;

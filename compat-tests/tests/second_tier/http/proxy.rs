@@ -69,7 +69,7 @@ async fn mqtt_https_and_oauth_pass_the_proxy_once_it_accepts_the_login() {
     for route in ["readings", "alarms"] {
         let path = format!("/api/v1/routes/{route}");
         let reason = "the proxy requires a valid login";
-        outputs += &gateway.wait_for(&path, reason).await;
+        outputs += &gateway.wait_for_page(&path, reason, TIMEOUT).await;
     }
     assert!(alarms.lock().unwrap().is_empty());
 
@@ -84,7 +84,9 @@ async fn mqtt_https_and_oauth_pass_the_proxy_once_it_accepts_the_login() {
     assert_logs(&proxy, &format!("CONNECT {secure} ")).await;
     assert_logs(&proxy, &format!("CONNECT {api} ")).await;
     assert_logs(&proxy, &format!("POST http://{login}/token ")).await;
-    outputs += &gateway.wait_for("/api/v1/config", "token_url").await;
+    outputs += &gateway
+        .wait_for_page("/api/v1/config", "token_url", TIMEOUT)
+        .await;
     outputs.extend(gateway.process.stderr());
     assert!(!outputs.contains(PASSWORD) && !outputs.contains("Token-1"));
 }

@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use weida_testkit::{Process, Ready, bin, eventually_some, free_address};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, eventually_some, free_address, http_get, run_command,
+};
 
-use crate::java::harness::{Gateway, TIMEOUT, base_config, http_get, run_command};
 use crate::java::peers::{Artemis, BrokerJ, Jms};
 
 /// Returns the configuration of a recipe in the cookbook, with local addresses and no login.

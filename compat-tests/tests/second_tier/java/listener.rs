@@ -1,8 +1,8 @@
 //! Qpid JMS applications at the AMQP 1.0 listener.
 
-use weida_testkit::free_address;
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, free_address};
 
-use crate::java::harness::{Gateway, base_config};
 use crate::java::peers::Jms;
 
 #[tokio::test]

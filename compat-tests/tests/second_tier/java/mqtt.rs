@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::eventually_some;
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, TIMEOUT, eventually_some, http_get};
 
-use crate::java::harness::{Gateway, TIMEOUT, base_config, http_get};
 use crate::java::peers::{Artemis, Jms};
 
 /// Starts a gateway whose routes, given by name and filters, publish to `out/NAME`.

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use tempfile::TempDir;
-use weida_testkit::{Process, ProcessBuilder, Ready, free_address};
-
-use crate::java::harness::{TIMEOUT, script};
+use weida_compat_tests::script;
+use weida_testkit::{Process, ProcessBuilder, Ready, TIMEOUT, free_address};
 
 /// The time limit for starting a JVM on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(150);

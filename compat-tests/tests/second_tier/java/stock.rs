@@ -1,8 +1,9 @@
 //! Routes between brokers that have their default settings.
 
 use serde_json::json;
+use weida_testkit::Gateway;
+use weida_testkit::gateway::base_config;
 
-use crate::java::harness::{Gateway, base_config};
 use crate::java::peers::{Artemis, BrokerJ, Jms};
 
 #[tokio::test]

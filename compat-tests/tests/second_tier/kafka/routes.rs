@@ -5,10 +5,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
-use weida_testkit::{Process, Ready, bin, free_port};
+use weida_compat_tests::report;
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, is_long, run_command};
 
 use crate::kafka::cluster::Kafka;
-use crate::kafka::harness::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
 use crate::kafka::{api, expect_reason, expect_values, numbered, produce, receive, until};
 
 #[tokio::test(flavor = "multi_thread")]

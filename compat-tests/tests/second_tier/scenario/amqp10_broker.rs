@@ -4,10 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use weida::{Runtime, RuntimeConfig};
-use weida_testkit::{Process, Ready, bin, eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, eventually, free_port, run_command};
 
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::killed::{push_accepted, pusher};
 
 /// The number of messages per direction, both before and after the broker's restart.

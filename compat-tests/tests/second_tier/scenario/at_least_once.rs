@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, eventually, free_port};
-
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, python, script};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, TIMEOUT, eventually, free_port};
 
 /// The number of messages to publish.
 pub(crate) const MESSAGES: usize = 10_000;

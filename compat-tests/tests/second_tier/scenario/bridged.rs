@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
-use weida_testkit::{Process, Ready, free_port};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, free_port, http_get, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, http_get, run_command};
 use crate::scenario::mosquitto;
 
 /// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.

@@ -5,10 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_testkit::{Process, TcpRelay, bin, eventually, eventually_some, free_port};
+use weida_compat_tests::{python, report, script};
+use weida_testkit::{
+    Gateway, Process, TIMEOUT, TcpRelay, bin, eventually, eventually_some, free_port, is_long,
+    run_command,
+};
 
 use crate::scenario::endurance::outage_length;
-use crate::scenario::harness::{Gateway, TIMEOUT, is_long, python, report, run_command, script};
 use crate::scenario::spool::RejectingPeer;
 
 /// A broker that stores messages in named queues or streams.

@@ -3,11 +3,9 @@
 
 use std::time::Duration;
 
+use weida_compat_tests::raw_quic::{HELLO, RawServer};
 use weida_protocol::{DataHeader, Decoded, ExtensionItem, ExtensionValue, FrameKind, decode_head};
-use weida_testkit::free_port;
-
-use crate::scenario::harness::{Gateway, run_command};
-use crate::scenario::raw_server::{HELLO, RawServer};
+use weida_testkit::{Gateway, free_port, run_command};
 
 /// A client ID that looks like the fingerprint of a weida peer.
 const FAKE_FINGERPRINT: &str =

@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use weida_testkit::{Process, TestCa, TestCert, free_port};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, TestCa, TestCert, free_port, run_command};
 
 /// Starts a gateway that requires a certificate from `authority`. `press-7` may publish below its
 /// own name.

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Process, Ready, TcpRelay, eventually, eventually_some, free_port};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, eventually_some, free_port, http_get,
+    is_long, run_command,
+};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, base_config, http_get, is_long, run_command};
 use crate::scenario::killed::mosquitto;
 
 /// A denied publish or subscribe gets the protocol's error, keeps the connection open, and is

@@ -1,10 +1,9 @@
 //! Tests of `kill -9` on the MQTT broker that a route sends to.
 
-use weida_testkit::{Signal, eventually};
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{Gateway, Signal, TIMEOUT, eventually};
 
-use crate::scenario::harness::{Gateway, TIMEOUT};
 use crate::scenario::outages::{Broker, distinct_messages, to_broker_config};
-use crate::scenario::raw_mqtt::{Client, puback, publish};
 
 /// The number of messages in flight at each kill.
 const WINDOW: u16 = 40;

@@ -1,9 +1,8 @@
 //! Routes between two external protocols, without a weida listener.
 
 use serde_json::json;
-use weida_testkit::free_port;
+use weida_testkit::{Gateway, free_port, run_command};
 
-use crate::scenario::harness::{Gateway, run_command};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
 use crate::scenario::sockets::LibzmqSocket;
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
-use weida_testkit::free_port;
+use weida_compat_tests::script;
+use weida_testkit::{Gateway, TIMEOUT, free_port, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command, script};
 use crate::scenario::killed::{push_accepted, pusher};
 
 /// The data directory and port that successive gateways share.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_testkit::{Process, eventually, eventually_some};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::report;
+use weida_testkit::{Gateway, Process, TIMEOUT, eventually, eventually_some, is_long};
 
 use crate::scenario::at_least_once::{MESSAGES, configuration, publisher};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;
 

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, bin};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thermostat_example_responds_to_a_reading_with_a_command() {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
-use weida_testkit::{Process, Ready, TcpRelay, free_port};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, TcpRelay, free_port, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, base_config, run_command};
 use crate::scenario::killed::mosquitto;
 
 /// Returns the retained messages of a server.

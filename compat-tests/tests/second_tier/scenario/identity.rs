@@ -4,9 +4,7 @@
 use std::time::Duration;
 
 use weida::{Identity, PeerIdentity, Runtime, RuntimeConfig, ServerTls};
-use weida_testkit::free_port;
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, TIMEOUT, free_port, run_command};
 
 /// The weida peer sees the gateway's key, even if the client ID is a real fingerprint.
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +88,7 @@ bind = "127.0.0.1:{admin}"
             let meta = transfer.meta().clone();
             let reporter = transfer.reporter();
             assert_eq!(transfer.collect(16).await.unwrap(), b"x");
-            crate::scenario::counting_peer::report_accepted(reporter, 1).await;
+            weida_compat_tests::counting_peer::report_accepted(reporter, 1).await;
             meta
         };
         let ((), meta) = tokio::join!(publishing, arriving);

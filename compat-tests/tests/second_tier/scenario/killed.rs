@@ -9,10 +9,11 @@ use tokio::time::timeout;
 use weida::{
     Acknowledgement, ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::{Direction, Process, Ready, TcpRelay, eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{
+    Direction, Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, free_port, run_command,
+};
 
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 /// The number of unacknowledged messages that Mosquitto sends.

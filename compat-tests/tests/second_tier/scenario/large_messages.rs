@@ -7,9 +7,9 @@ use weida::{
     Acknowledgement, Cursors, Identity, IncomingTransfer, OutgoingTransfer, Pusher, Runtime,
     RuntimeConfig, TransferMeta,
 };
-use weida_testkit::{Process, free_port};
+use weida_compat_tests::script;
+use weida_testkit::{Gateway, Process, TIMEOUT, free_port};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, script};
 use crate::scenario::killed::pusher;
 
 const MIB: u64 = 1 << 20;

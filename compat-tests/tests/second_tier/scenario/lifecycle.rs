@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use weida_testkit::{Process, Signal};
-
-use crate::scenario::harness::{Gateway, TIMEOUT};
+use weida_testkit::{Gateway, Process, Signal, TIMEOUT};
 
 /// Under load, the gateway exits within the drain timeout and logs one summary line.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::gateway::GENERATION;
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, eventually, free_port};
 use weida_zmq::{Context, PushSocket};
 
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{GENERATION, Gateway, TIMEOUT, reload};
 use crate::scenario::rabbit::proton;
 
 /// The route, a socket option and a limit change in turn. The port stays the same, and the peer
@@ -74,11 +74,7 @@ bind = "127.0.0.1:{admin}"
         ("two", 50, "2MiB"),
     ];
     for (round, (topic, rcvhwm, limit)) in rounds.into_iter().enumerate() {
-        reload(
-            &mut gateway,
-            folder.path(),
-            &configuration(topic, rcvhwm, limit),
-        );
+        gateway.reload(&configuration(topic, rcvhwm, limit));
         let generation = f64::from(u32::try_from(round + 2).unwrap());
         gateway.wait_for_metric(GENERATION, generation).await;
         assert_eq!(gateway.address("jobs").await, jobs);
@@ -110,7 +106,7 @@ bind = "127.0.0.1:{admin}"
     let acl_rule =
         "[[acl]]\nprincipals = [\"user:ann\"]\nlistener = \"mqtt\"\nsubscribe = [\"a\"]\n";
     let same = configuration("two", 50, "2MiB") + acl_rule;
-    reload(&mut gateway, folder.path(), &same);
+    gateway.reload(&same);
     gateway.wait_for_metric(GENERATION, 5.0).await;
     push.send("last").await.unwrap();
     assert!(reader.wait_for_line("two last", TIMEOUT).await.is_some());
@@ -165,7 +161,7 @@ bind = "127.0.0.1:{admin}"
         let share = MESSAGES * (round + 1) / 5;
         assert!(eventually(|| peer.distinct() > share, TIMEOUT).await);
         let next = configuration(bytes, address, max_hops);
-        reload(&mut gateway, folder.path(), &next);
+        gateway.reload(&next);
         let generation = f64::from(u32::try_from(round + 2).unwrap());
         gateway.wait_for_metric(GENERATION, generation).await;
         assert_eq!(gateway.address("amqp").await, amqp);

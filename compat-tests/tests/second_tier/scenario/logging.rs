@@ -1,9 +1,7 @@
 //! The log lines for rejected operations and for messages without a destination.
 
 use weida::{Identity, Runtime, RuntimeConfig};
-use weida_testkit::{eventually_some, free_port};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, TIMEOUT, eventually_some, free_port, run_command};
 
 /// Starts a gateway where anonymous clients may publish below `up/` and subscribe below `down/`,
 /// and weida peers may do nothing.

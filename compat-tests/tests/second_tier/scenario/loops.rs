@@ -4,9 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, eventually, free_port};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, eventually, free_port, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 /// The identity and address of a gateway, allocated before it starts so that others can refer to

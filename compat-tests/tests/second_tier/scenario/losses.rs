@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Process, bin, free_port};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, run_command};
 
 /// A late weida subscriber does not get a retained message, but a late MQTT client does.
 #[tokio::test(flavor = "multi_thread")]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_testkit::free_port;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{connect, encode_string, packet, session};
+use weida_testkit::{Gateway, TIMEOUT, free_port};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, base_config};
 use crate::scenario::killed::mosquitto;
-use crate::scenario::raw_mqtt::{connect, encode_string, packet, session};
 
 /// Many clients publish while the destination is down. The gateway stops reading before its memory
 /// limit, rejects new connections, and recovers when the destination is up.

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use weida_testkit::{Process, Ready, bin, free_port};
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, http_get, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, http_get, python, run_command, script};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 /// Makes certificates as most Mosquitto tutorials do. `server.crt` has no extensions, which is

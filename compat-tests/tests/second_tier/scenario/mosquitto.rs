@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use weida_testkit::{Process, Ready};
-
-use crate::scenario::harness::TIMEOUT;
+use weida_testkit::{Process, Ready, TIMEOUT};
 
 /// The settings of a broker that admits every client and logs nothing.
 pub(crate) const ANONYMOUS: &str = "log_dest none\nallow_anonymous true\n";

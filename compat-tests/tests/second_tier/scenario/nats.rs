@@ -23,10 +23,9 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Trust};
-use weida_testkit::{NatsServer, eventually_some};
+use weida_testkit::{NatsServer, TIMEOUT, eventually_some};
 
 pub(crate) use self::chain::whole_chain_keeps_order_and_headers;
-use crate::scenario::harness::TIMEOUT;
 
 /// An independent client of the server.
 struct NatsClient(Client);

@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{Process, Ready, Signal, TcpRelay, eventually, eventually_some, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::report;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, publish};
+use weida_testkit::{
+    Gateway, Process, Ready, Signal, TIMEOUT, TcpRelay, eventually, eventually_some, free_port,
+    is_long, run_command,
+};
 
 use crate::scenario::at_least_once::start_publisher_with_count;
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
-use crate::scenario::raw_mqtt::{Client, publish};
 
 /// A persistent Mosquitto that can restart on the same directory and port.
 pub(crate) struct Broker {

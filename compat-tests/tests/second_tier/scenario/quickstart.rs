@@ -1,8 +1,6 @@
 //! The `quickstart` command, with a message in each direction.
 
-use weida_testkit::{NatsServer, NatsVersion, Process, bin};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, run_command};
 
 const BAD_NAMES: &str =
     r#"weida_gateway_route_dead_lettered_total{route="weida-to-mqtt",cause="bad_name"}"#;

@@ -13,13 +13,12 @@ use std::path::{Path, PathBuf};
 use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, QueueBindOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use weida_testkit::{Process, Signal, eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{Gateway, Process, Signal, TIMEOUT, eventually, free_port, run_command};
 
 pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 
 /// Builds the command for the Proton client script, which needs Debian's system Python.
 pub(crate) fn proton(

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Subscriber, Trust};
-use weida_testkit::{Process, Signal, TestCa, eventually, free_address, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::gateway::{GENERATION, reloads_series};
+use weida_testkit::{
+    Gateway, Process, Signal, TIMEOUT, TestCa, eventually, free_address, free_port, run_command,
+};
 use weida_zmq::{Context, PushSocket};
 
 use crate::scenario::at_least_once::{MESSAGES, publisher};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads_series, run_command};
 use crate::scenario::killed::mosquitto;
 
 async fn subscriber(port: u16, extra: &[String]) -> Process {
@@ -91,7 +93,7 @@ bind = "127.0.0.1:{admin}"
         ),
     ];
     for (number, (case, configuration, line)) in bad.iter().enumerate() {
-        reload(&mut gateway, folder.path(), configuration);
+        gateway.reload(configuration);
         let rejected = reloads_series("rejected");
         gateway
             .wait_for_metric(&rejected, (number + 1) as f64)
@@ -124,7 +126,7 @@ bind = "127.0.0.1:{admin}"
         run_command("mosquitto_pub", &["-p", &port, "-t", "a", "-m", "b"], b"").await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(subscriber.wait_for_line("a b", TIMEOUT).await.is_some());
-    reload(&mut gateway, folder.path(), &good);
+    gateway.reload(&good);
     gateway
         .wait_for_metric(&reloads_series("unchanged"), 1.0)
         .await;
@@ -201,11 +203,7 @@ bind = "127.0.0.1:{admin}"
 
     let start = Instant::now();
     let reachable = url(&fixed, fixed.address.port());
-    reload(
-        &mut gateway,
-        folder.path(),
-        &configuration("2MiB", &reachable, "b/#"),
-    );
+    gateway.reload(&configuration("2MiB", &reachable, "b/#"));
     gateway.wait_for_metric(GENERATION, 2.0).await;
     let elapsed = start.elapsed();
     let during = steady.distinct();
@@ -357,11 +355,7 @@ bind = "127.0.0.1:{admin}"
     {
         let share = MESSAGES * (round + 1) / 5;
         assert!(eventually(|| peer.distinct() > share, TIMEOUT).await);
-        reload(
-            &mut gateway,
-            folder.path(),
-            &configuration(keep_alive, extra),
-        );
+        gateway.reload(&configuration(keep_alive, extra));
         gateway
             .wait_for_metric(GENERATION, (round + 2) as f64)
             .await;
@@ -482,7 +476,7 @@ delivery = "at-most-once"
     };
     wait_until_received(&existing, "before").await;
 
-    reload(&mut gateway, folder.path(), &configuration(&extra));
+    gateway.reload(&configuration(&extra));
     gateway.wait_for_metric(GENERATION, 2.0).await;
     let url = gateway_url(&gateway.fingerprint, &gateway.address("two").await);
     let new = subscribe(&url).await;
@@ -502,7 +496,7 @@ delivery = "at-most-once"
             .is_some()
     );
 
-    reload(&mut gateway, folder.path(), &configuration(""));
+    gateway.reload(&configuration(""));
     gateway.wait_for_metric(GENERATION, 3.0).await;
     let is_closed = eventually(|| new.connection_stats().is_empty(), TIMEOUT).await;
     assert!(is_closed, "the listener has closed its connections");
@@ -577,11 +571,7 @@ bind = "127.0.0.1:{admin}"
     push("early").await;
     let received = r#"weida_gateway_route_received_total{route="in"}"#;
     gateway.wait_for_metric(received, 1.0).await;
-    reload(
-        &mut gateway,
-        folder.path(),
-        &configuration("listener = \"mqtt\""),
-    );
+    gateway.reload(&configuration("listener = \"mqtt\""));
     gateway.wait_for_metric(GENERATION, 2.0).await;
     push("late").await;
     for payload in ["early", "late"] {

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::{Process, Ready, bin, free_port};
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, run_command};
 
-use crate::scenario::harness::{Gateway, TIMEOUT, python, run_command, script};
 use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 async fn gateway(route: &str) -> Gateway {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Process, Signal, eventually, free_address};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::{python, report, script};
+use weida_testkit::{
+    Gateway, Process, Signal, TIMEOUT, eventually, free_address, is_long, run_command,
+};
 
 use crate::scenario::at_least_once::configuration;
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{
-    Gateway, TIMEOUT, is_long, python, report, run_command, script, wait_for_exit,
-};
 
 /// The number of messages from a publisher that reconnects across gateway restarts.
 const MESSAGES: usize = 3000;
@@ -55,7 +55,7 @@ async fn sighup_reloads_and_does_not_stop_the_gateway() {
     assert_eq!(code, Some(0), "{stderr}");
     gateway.process.signal(Signal::Term).unwrap();
     assert_eq!(
-        wait_for_exit(&mut gateway, Duration::from_secs(10)).await,
+        gateway.wait_for_exit(Duration::from_secs(10)).await,
         Some(0)
     );
 }
@@ -91,7 +91,7 @@ async fn drain_ends_at_its_deadline_or_at_a_second_signal() {
         }
         // Undelivered messages were never acknowledged, so a drain timeout exits with 0. Only a
         // drain that a second signal aborts is a failure.
-        let code = wait_for_exit(&mut gateway, Duration::from_secs(10)).await;
+        let code = gateway.wait_for_exit(Duration::from_secs(10)).await;
         assert_eq!(code, Some(if twice { 4 } else { 0 }));
         assert_eq!(
             start.elapsed() < Duration::from_millis(2500),
@@ -120,7 +120,7 @@ async fn restart_mid_flow(signal: Signal, threshold: usize) -> usize {
         "messages are flowing"
     );
     gateway.process.signal(signal).unwrap();
-    let code = wait_for_exit(&mut gateway, Duration::from_secs(12)).await;
+    let code = gateway.wait_for_exit(Duration::from_secs(12)).await;
     if matches!(signal, Signal::Term) {
         assert_eq!(code, Some(0), "{:?}", gateway.process.stderr());
         let summary = gateway

@@ -9,9 +9,8 @@ mod restarts;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use weida_testkit::{Process, Ready, free_port};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, python, script};
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, free_port};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
-use weida_testkit::{Process, Ready, bin, eventually, eventually_some, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, eventually, eventually_some, free_port, run_command,
+};
 
 use crate::scenario::at_least_once::{configuration, start_publisher_with_count};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::killed::mosquitto;
 
 /// The number of messages. Each one needs a round trip, including a possibly delayed receipt.

@@ -5,9 +5,11 @@ use std::path::Path;
 
 use serde_json::Value;
 use weida::{Runtime, RuntimeConfig, Subscriber, TraceContext, Trust};
-use weida_testkit::{Process, Signal, TestCa, eventually, eventually_some};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, base_config, python, run_command, script};
+use weida_compat_tests::{python, script};
+use weida_testkit::gateway::base_config;
+use weida_testkit::{
+    Gateway, Process, Signal, TIMEOUT, TestCa, eventually, eventually_some, run_command,
+};
 
 const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const UNSAMPLED: &str = "00-1af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
@@ -67,7 +69,7 @@ impl Hop {
         };
         eventually_some(arrives, TIMEOUT).await.unwrap();
         hop.reader.recv().await.unwrap();
-        let peers = crate::scenario::harness::http_get(&hop.gateway.admin, "/api/v1/peers").await;
+        let peers = weida_testkit::http_get(&hop.gateway.admin, "/api/v1/peers").await;
         assert!(peers.contains(r#""subscriptions":1,"#), "{peers}");
         hop
     }

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use weida_testkit::{NatsServer, NatsVersion, bin};
+use weida_compat_tests::fleet::{self, Balancer, Member};
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{NatsServer, NatsVersion, TIMEOUT, bin};
 
-use crate::workers::fleet::{self, Balancer, Member};
-use crate::workers::harness::TIMEOUT;
 use crate::workers::kafka::Kafka;
-use crate::workers::raw_mqtt::{Client, puback, publish};
 
 const DEVICES: usize = 30;
 
@@ -66,7 +65,7 @@ async fn kill_and_join(application: &Application, config: &str) {
     assert_eq!(shares.iter().sum::<usize>(), DEVICES);
     assert!(!shares.contains(&0), "{shares:?}");
 
-    members[0].process.kill().unwrap();
+    members[0].gateway.process.kill().unwrap();
     application.send_commands("during the outage").await;
     // The devices of that gateway must wait for it, also if HAProxy starts while it is down.
     assert_eq!(count_refused(&balancer).await, shares[0]);
@@ -89,11 +88,11 @@ async fn kill_and_join(application: &Application, config: &str) {
     members.push(start().await);
     expect_only_new_commands(application, &members).await;
     for member in &members {
-        let route = member.api("routes/commands").await;
+        let route = member.gateway.get("routes/commands").await;
         assert_ne!(route["filtered"], 0, "{route}");
         assert_eq!(route["dropped"], json!({}), "{route}");
         assert_eq!(route["dead_lettered"], 0, "{route}");
-        assert_eq!(member.api("status").await["alarms"], json!([]));
+        assert_eq!(member.gateway.get("status").await["alarms"], json!([]));
     }
 }
 

@@ -8,11 +8,11 @@ use futures_util::StreamExt as _;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
-use weida_testkit::{NatsServer, NatsVersion, Process, bin, free_port};
-
-use crate::workers::harness::{
-    GENERATION, Gateway, TIMEOUT, base_config, http_get, reload, run_command,
+use weida_testkit::gateway::{GENERATION, base_config};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, free_port, http_get, run_command,
 };
+
 use crate::workers::kafka::Kafka;
 use crate::workers::mosquitto;
 use crate::workers::rabbit::{self, Rabbit};
@@ -230,7 +230,7 @@ impl Worker {
     /// Applies the first reload of the process.
     pub(crate) async fn reload(&mut self, tables: &str) {
         let config = format!("{}{tables}", self.base);
-        reload(&mut self.gateway, self.folder.path(), &config);
+        self.gateway.reload(&config);
         self.gateway.wait_for_metric(GENERATION, 2.0).await;
     }
 

@@ -11,15 +11,14 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weida::{ClientTls, Pusher, Subscriber, TransferMeta, Trust};
-use weida_testkit::eventually;
+use weida_testkit::raw_mqtt::{connect, encode_string, packet};
+use weida_testkit::{TIMEOUT, eventually};
 
 use super::amqp;
 use super::fixture::Fixture;
 use super::listener::{Direction, Listener, Login};
 use super::user::Credential;
 use super::wire::{Wire, tls_builder};
-use crate::gateway::harness::TIMEOUT;
-use crate::gateway::raw_mqtt::{connect, encode_string, packet};
 
 pub(super) enum Client {
     Mqtt(Wire),

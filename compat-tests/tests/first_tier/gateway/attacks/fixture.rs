@@ -10,13 +10,12 @@ use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use weida::{Identity, ReconnectPolicy, Runtime, RuntimeConfig};
-use weida_testkit::{Process, Ready, TestCa, bin, free_address};
+use weida_testkit::{Gateway, TIMEOUT, TestCa, bin, free_address, run_command};
 
 use super::client::{Client, unique};
 use super::listener::{Direction, Listener, Login};
 use super::user::{Credential, TOKEN_KEY, User};
 use super::wire::Wire;
-use crate::gateway::harness::{TIMEOUT, run_command};
 
 pub(super) const MEMORY_MAX_MIB: u64 = 160;
 /// How long a client may keep its access. It is shorter than the idle timeouts.
@@ -42,7 +41,7 @@ pub(super) struct Fixture {
     probe_address: SocketAddr,
     admin_address: SocketAddr,
     /// The gateway and the MQTT client, once they run.
-    running: Option<(Process, Client)>,
+    running: Option<(Gateway, Client)>,
     folder: TempDir,
 }
 
@@ -82,12 +81,8 @@ impl Fixture {
     }
 
     async fn run(&mut self) {
-        let gateway = Process::builder(bin("weida-gateway").unwrap())
-            .args(["--config", "gateway.toml", "--log", "info", "run"])
-            .current_dir(self.folder.path())
-            .ready(Ready::Line("LIF001".to_owned()))
-            .ready_within(TIMEOUT);
-        let gateway = gateway.spawn().await.unwrap();
+        let gateway = Gateway::builder_in(self.folder.path()).grace(Duration::ZERO);
+        let gateway = gateway.start().await;
         let wire = Wire::connect(self.probe_address, None).await.unwrap();
         let opposite = match self.direction {
             Direction::Publish => Direction::Subscribe,
@@ -98,7 +93,7 @@ impl Fixture {
 
     /// Kills the gateway, runs a command, and starts the gateway again.
     pub(super) async fn restart_after(&mut self, arguments: &[&str]) {
-        self.running.take().unwrap().0.kill().unwrap();
+        self.running.take().unwrap().0.process.kill().unwrap();
         self.command(arguments).await;
         self.run().await;
     }
@@ -214,7 +209,7 @@ impl Fixture {
 
     pub(super) fn peak_memory_mib(&self) -> u64 {
         let (gateway, _) = self.running.as_ref().unwrap();
-        gateway.peak_resident_bytes().unwrap() >> 20
+        gateway.process.peak_resident_bytes().unwrap() >> 20
     }
 
     pub(super) async fn try_connect(&self, credential: &Credential) -> Option<Client> {
@@ -329,7 +324,7 @@ impl Drop for Fixture {
     fn drop(&mut self) {
         // A drain would block the attacks on the other listeners, which run in the same task.
         if let Some((gateway, _)) = &mut self.running {
-            drop(gateway.kill());
+            drop(gateway.process.kill());
         }
     }
 }

@@ -9,10 +9,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_testkit::TestCa;
+use weida_testkit::{TIMEOUT, TestCa};
 
 use super::user::Credential;
-use crate::gateway::harness::TIMEOUT;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 

@@ -12,8 +12,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT};
-
 /// Returns the host, port and transport for a listener. The host is a URL or a path where rumqttc
 /// requires one.
 async fn address(options: &Connect, tasks: &mut JoinSet<()>) -> (String, u16, rumqttc::Transport) {
@@ -215,6 +213,7 @@ macro_rules! peer {
 
 use rumqttc as v4_library;
 use rumqttc::v5 as v5_library;
+use weida_compat_tests::clients::{ClientDriver, Connect, Message, STEP_TIMEOUT};
 
 /// Re-exports that give both codecs the same names.
 mod v4_codec {

@@ -10,9 +10,9 @@ use rumqttc::v5::{AsyncClient, Event, Incoming};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use weida_testkit::TIMEOUT;
 
 use crate::faults::TestResult;
-use crate::faults::harness::TIMEOUT;
 use crate::faults::pairs::Listeners;
 use crate::faults::producer::{amqp10_connection, mqtt_options, weida_client};
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
-use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, eventually, free_port};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, Process, Ready, TIMEOUT, bin, eventually, free_port,
+    run_command,
+};
 
 use super::NatsClient;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::killed::mosquitto;
 
 /// How long a test waits for a copy that must not arrive.

@@ -6,10 +6,11 @@ use futures_util::future::join_all;
 use serde_json::json;
 use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_core::TraceContext;
-use weida_testkit::{NatsServer, NatsVersion, eventually_some, free_port};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, TIMEOUT, eventually_some, free_port, is_long, run_command,
+};
 
 use super::{NatsClient, pusher, runtime};
-use crate::scenario::harness::{Gateway, TIMEOUT, is_long, run_command};
 use crate::scenario::rabbit::Rabbit;
 use crate::scenario::sockets::LibzmqSocket;
 

@@ -7,11 +7,12 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
-use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some, free_port};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, Signal, TIMEOUT, eventually_some, free_port, http_get,
+};
 use weida_zmq::{Context, PushSocket, SubSocket};
 
 use super::NatsClient;
-use crate::scenario::harness::{Gateway, TIMEOUT, http_get, wait_for_exit};
 
 /// A route's name, `from` and `to`.
 type Route<'a> = (&'a str, &'a str, &'a str);
@@ -108,7 +109,7 @@ fn is_settled(consumer: &Value) -> bool {
 
 async fn stop(mut gateway: Gateway) {
     gateway.process.signal(Signal::Term).unwrap();
-    wait_for_exit(&mut gateway, TIMEOUT * 2).await;
+    gateway.wait_for_exit(TIMEOUT * 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

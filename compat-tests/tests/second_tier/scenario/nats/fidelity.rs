@@ -12,10 +12,10 @@ use proptest::test_runner::{Config, TestRunner};
 use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+use weida_testkit::{TIMEOUT, is_long};
 
 use super::NatsClient;
 use super::sites::{Route, Sites};
-use crate::scenario::harness::{TIMEOUT, is_long};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 

@@ -12,11 +12,11 @@ use weida::{
     Acknowledgement, ClientTls, ExtensionItem, ExtensionValue, Identity, Pusher, TransferMeta,
     Trust,
 };
-use weida_testkit::{NatsServer, NatsVersion, eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::report;
+use weida_testkit::{Gateway, NatsServer, NatsVersion, TIMEOUT, eventually, free_port, is_long};
 
 use super::{NatsClient, runtime};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, is_long, report};
 
 /// The number of times that the server and the gateway are each killed.
 const KILLS: u32 = 5;

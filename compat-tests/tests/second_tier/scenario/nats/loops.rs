@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::time::{sleep, timeout};
 use weida_testkit::{
-    NatsServer, NatsVersion, Process, Ready, eventually, eventually_some, free_port,
+    Gateway, NatsServer, NatsVersion, Process, Ready, TIMEOUT, eventually, eventually_some,
+    free_port, run_command,
 };
 
 use super::NatsClient;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 use crate::scenario::killed::mosquitto;
 
 /// A message that returns has the gateway's `via` entry and is suppressed, so each side gets one

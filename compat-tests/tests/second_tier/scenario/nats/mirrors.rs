@@ -2,11 +2,10 @@
 
 use async_nats::HeaderMap;
 use serde_json::json;
-use weida_testkit::eventually_some;
+use weida_testkit::{TIMEOUT, eventually_some};
 
 use super::NatsClient;
 use super::sites::{Route, Sites};
-use crate::scenario::harness::TIMEOUT;
 
 const MIRROR: [Route; 1] = [Route {
     from: "bucket = 'cfg'",

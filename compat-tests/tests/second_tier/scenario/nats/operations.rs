@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use weida::TransferMeta;
-use weida_testkit::{NatsServer, NatsVersion, Signal, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{Gateway, NatsServer, NatsVersion, Signal, TIMEOUT, free_port, is_long};
 
 use super::{NatsClient, pusher, runtime};
 use crate::scenario::broker_scenarios::{self, StoringBroker};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{Gateway, TIMEOUT, is_long};
 
 struct NatsFixture(NatsServer, NatsClient);
 
@@ -171,7 +170,7 @@ to = {{ weida = "weida://{key}@{}/back", pattern = "push", topic = "{{rest}}" }}
         assert_eq!(received.meta().topic.as_deref(), Some(name));
         let reporter = received.reporter();
         received.collect(1).await.unwrap();
-        crate::scenario::counting_peer::report_accepted(reporter, 1).await;
+        weida_compat_tests::counting_peer::report_accepted(reporter, 1).await;
     }
     streams.put(&format!("odd.{long}{long}"), "x").await;
     inbound

@@ -1,10 +1,11 @@
 //! An operation that a NATS server denies affects only its own route.
 
 use weida::{ClientTls, Identity, TransferMeta, Trust};
-use weida_testkit::{NatsServer, NatsVersion, bin, eventually_some, free_port};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, TIMEOUT, bin, eventually_some, free_port, run_command,
+};
 
 use super::runtime;
-use crate::scenario::harness::{Gateway, TIMEOUT, run_command};
 
 const USERS: &str = r#"authorization { users: [
     { user: gw, password: pw, permissions: { publish: { deny: ["secret.>"] }, subscribe: { deny: ["secret.>"] } } }

@@ -1,10 +1,9 @@
 //! Tests that poison messages are dead-lettered without blocking the other messages of a stream.
 
 use serde_json::json;
-use weida_testkit::{NatsServer, NatsVersion, free_port};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, free_port};
 
 use super::NatsClient;
-use crate::scenario::harness::Gateway;
 
 /// Starts a route from stream `IN` to `OUT`, with dead letters in `DEAD`.
 async fn gateway(server: &NatsServer, extra: &str) -> Gateway {

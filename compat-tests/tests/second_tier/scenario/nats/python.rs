@@ -1,10 +1,12 @@
 //! Interoperability with nats-py: a script publishes to the server and reads the messages back.
 
 use weida::{ClientTls, Identity, TransferMeta, Trust};
-use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, free_port};
+use weida_compat_tests::{python, script};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, Process, Ready, TIMEOUT, bin, free_port, run_command,
+};
 
 use super::runtime;
-use crate::scenario::harness::{Gateway, TIMEOUT, python, run_command, script};
 
 /// Starts a gateway from weida to the server.
 async fn start_weida_to_nats(server: &NatsServer) -> Gateway {

@@ -1,10 +1,10 @@
 //! Configuration reloads with a connected NATS server.
 
 use weida::TransferMeta;
-use weida_testkit::{NatsServer, NatsVersion, free_port};
+use weida_testkit::gateway::GENERATION;
+use weida_testkit::{Gateway, NatsServer, NatsVersion, free_port};
 
 use super::{NatsClient, pusher, runtime};
-use crate::scenario::harness::{GENERATION, Gateway, reload};
 
 /// The connection settings, the route's limits and other routes change while messages flow into a
 /// stream. Each message arrives once.
@@ -68,7 +68,7 @@ bind = "127.0.0.1:{admin}"
             && let Ok(round) = usize::try_from(number / share)
             && let Some(next) = reloads.get(round)
         {
-            reload(&mut gateway, folder.path(), next);
+            gateway.reload(next);
             let generation = f64::from(u32::try_from(round + 2).unwrap());
             gateway.wait_for_metric(GENERATION, generation).await;
         }

@@ -2,10 +2,9 @@
 
 use futures_util::StreamExt;
 use tokio::time::timeout;
-use weida_testkit::{NatsServer, NatsVersion, free_port};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, TIMEOUT, free_port};
 
 use super::NatsClient;
-use crate::scenario::harness::{Gateway, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reserved_subjects_are_published_only_if_the_template_names_them() {

@@ -2,10 +2,11 @@
 
 use serde_json::Value;
 use tempfile::TempDir;
-use weida_testkit::{NatsServer, NatsVersion, eventually_some, free_port};
+use weida_testkit::{
+    Gateway, NatsServer, NatsVersion, TIMEOUT, eventually_some, free_port, http_get,
+};
 
 use super::NatsClient;
-use crate::scenario::harness::{Gateway, TIMEOUT, http_get};
 
 /// A route from the near server to the far one.
 pub(super) struct Route {

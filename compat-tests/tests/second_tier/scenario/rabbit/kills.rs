@@ -8,10 +8,10 @@ use futures_util::stream::{self, StreamExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weida::{Runtime, RuntimeConfig};
-use weida_testkit::{Ready, eventually};
+use weida_compat_tests::report;
+use weida_testkit::{Ready, TIMEOUT, eventually, is_long};
 
 use super::{Client, Harness, proton};
-use crate::scenario::harness::{TIMEOUT, is_long, report};
 use crate::scenario::killed::{push_accepted, pusher};
 
 /// The maximum number of unacknowledged messages of the weida pusher and of the AMQP 1.0 client.

@@ -9,13 +9,12 @@ use lapin::types::AMQPValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::sleep;
-use weida_testkit::{eventually, free_port};
+use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::{Gateway, TIMEOUT, eventually, free_port};
 
 use super::{Client, Harness, broker_gateway};
 use crate::scenario::broker_scenarios::StoringBroker;
-use crate::scenario::counting_peer::Peer;
 use crate::scenario::durable_links::authenticated_push;
-use crate::scenario::harness::{Gateway, TIMEOUT};
 
 /// The port of a broker, and a client that is connected to it.
 pub(super) struct Queues<'a>(pub(super) u16, pub(super) &'a Client);

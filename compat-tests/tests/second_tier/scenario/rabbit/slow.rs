@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, interval, timeout};
 use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
-use weida_testkit::eventually;
+use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::report;
+use weida_testkit::{TIMEOUT, eventually, is_long};
 
 use super::{Client, Harness, broker_gateway};
-use crate::scenario::counting_peer::Peer;
-use crate::scenario::harness::{TIMEOUT, is_long, report};
 
 /// A route's default prefetch.
 const PREFETCH: usize = 128;

@@ -10,10 +10,9 @@ use weida::{
     Binding, ClientTls, ClientTrust, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta,
     Trust,
 };
-use weida_testkit::free_port;
+use weida_testkit::{Gateway, TIMEOUT, free_port};
 
 use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder};
-use crate::scenario::harness::{Gateway, TIMEOUT};
 
 const MESSAGES: u64 = 10_000;
 /// The number of messages in flight. Pub/sub has no backpressure, so the sender waits for the

@@ -3,10 +3,10 @@
 
 use serde_json::json;
 use weida::{ClientTls, Identity, Trust};
+use weida_testkit::TIMEOUT;
 
 use super::flows::Peer;
 use super::{LibzmqSocket, endpoint_of, gateway};
-use crate::scenario::harness::TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authenticated_peer_is_reported_to_zeromq() {

@@ -1,9 +1,8 @@
 //! The gateway in place of `zmq_proxy`, with default settings, between libzmq applications.
 
-use weida_testkit::{Process, free_port};
-
-use crate::scenario::harness::{Gateway, TIMEOUT, python, script};
-use crate::scenario::zmq_config::{endpoint, listener, route, start};
+use weida_compat_tests::zmq_config::{endpoint, listener, route, start};
+use weida_compat_tests::{python, script};
+use weida_testkit::{Gateway, Process, TIMEOUT, free_port};
 
 /// Runs a check of `zmq_proxy.py` with the endpoints of these listeners, followed by `more`.
 async fn run_check(check: &str, listeners: &[(&Gateway, &str)], more: &[String]) {

@@ -2,11 +2,10 @@
 //! counters.
 
 use serde_json::json;
-use weida_testkit::{Process, Ready, free_port};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, free_port};
 use weida_zmq::{Context, EventKind, SubSocket};
 
 use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder, gateway, serve};
-use crate::scenario::harness::{Gateway, TIMEOUT};
 
 const QUOTES: &str = r#"
 [[listener]]

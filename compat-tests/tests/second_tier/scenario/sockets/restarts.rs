@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::Instant;
-use weida_testkit::{Process, bin, free_port};
+use weida_testkit::{Gateway, Process, bin, free_port};
 
 use super::{LibzmqSocket, base_config, folder, serve};
-use crate::scenario::harness::Gateway;
 
 /// The maximum reconnect delay plus 2 s. A killed weida peer may be detected only at its
 /// connection's idle timeout.

@@ -75,7 +75,7 @@ async fn run(plan: Plan, folder: &Path) -> Result<(), String> {
     let text = report::write(folder, &run.plan, &run.incidents, &seen);
     let has_passed = seen.ledger.violations.is_empty();
     let Plan { devices, seed, .. } = run.plan;
-    crate::scenario::harness::report(
+    weida_compat_tests::report(
         &format!("cluster with {devices} devices, seed {seed}"),
         &format!(
             "{} faults, {}",

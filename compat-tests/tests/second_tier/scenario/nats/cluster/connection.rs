@@ -7,9 +7,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
-
-use crate::scenario::harness::TIMEOUT;
-use crate::scenario::raw_mqtt::{encode_string, packet, puback};
+use weida_testkit::TIMEOUT;
+use weida_testkit::raw_mqtt::{encode_string, packet, puback};
 
 /// Where and how a client connects.
 #[derive(Clone)]

@@ -10,12 +10,11 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
-use weida_testkit::{NatsVersion, Process, Signal};
+use weida_testkit::{NatsVersion, Process, Signal, run_command};
 
 use super::jetstream::JetStream;
 use super::network::Host;
 use super::plan::Plan;
-use crate::scenario::harness::run_command;
 
 const MQTT_PORT: u16 = 1883;
 const MONITORING_PORT: u16 = 8222;

@@ -7,9 +7,7 @@ use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::process::Command;
 
-use weida_testkit::{Process, ProcessBuilder, Ready};
-
-use crate::scenario::harness::TIMEOUT;
+use weida_testkit::{Process, ProcessBuilder, Ready, TIMEOUT};
 
 /// Names a file that the test creates once it runs in its namespace.
 const MARKER_VARIABLE: &str = "WEIDA_TEST_NAMESPACE";

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+use weida_testkit::raw_mqtt::{encode_string, packet, puback, publish};
 use weida_testkit::{
-    NatsServer, NatsVersion, Process, Ready, Signal, bin, eventually_some, free_port,
+    Gateway, NatsServer, NatsVersion, Process, Ready, Signal, TIMEOUT, bin, eventually_some,
+    free_port, http_get, run_command,
 };
 
 use super::acceptance::RECOVERY_TIMEOUT;
-use crate::scenario::harness::{TIMEOUT, http_get, run_command};
 use crate::scenario::nats::NatsClient;
-use crate::scenario::raw_mqtt::{encode_string, packet, puback, publish};
 
 /// The files and ports of one gateway.
 struct Site {
@@ -66,9 +66,9 @@ subscribe = ["#"]
     }
 
     async fn start(&self, ready_line: &str) -> Process {
-        let process = Process::builder(bin("weida-gateway").unwrap())
-            .args(["--config", "gateway.toml", "--log", "info", "run"])
-            .current_dir(self.folder.path())
+        let process = Gateway::builder_in(self.folder.path())
+            .arguments(["--config", "gateway.toml", "--log", "info", "run"])
+            .process()
             .ready(Ready::Line(ready_line.to_owned()))
             .ready_within(TIMEOUT);
         process.spawn().await.unwrap()

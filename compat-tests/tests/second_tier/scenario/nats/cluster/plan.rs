@@ -8,10 +8,9 @@ use std::time::Duration;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use weida_testkit::bin;
+use weida_testkit::{bin, is_long};
 
 use super::faults::Fault;
-use crate::scenario::harness::is_long;
 
 #[derive(Clone)]
 pub(super) struct Plan {

@@ -1,32 +1,28 @@
-//! A gateway process that keeps its directory, key and ports across restarts.
+//! The directory, key and log of a gateway, which outlast its restarts.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 use weida::Identity;
-use weida_testkit::{Process, Ready, Signal, bin, free_address};
+use weida_testkit::{Gateway, GatewayBuilder, Signal, TIMEOUT, free_address, http_request};
 
 use crate::faults::TestResult;
-use crate::faults::harness::TIMEOUT;
 
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
 
-pub(crate) struct Gateway {
+pub(crate) struct Site {
     pub(crate) name: String,
     pub(crate) fingerprint: String,
     pub(crate) dir: PathBuf,
     admin: SocketAddr,
-    process: Option<Process>,
+    builder: GatewayBuilder,
+    running: Option<Gateway>,
 }
 
-impl Gateway {
+impl Site {
     /// Prepares a directory below `parent`. The gateway is not started.
     pub(crate) fn new(parent: &Path, name: &str) -> Self {
         let identity = Identity::generate().unwrap();
@@ -35,7 +31,8 @@ impl Gateway {
             fingerprint: identity.fingerprint().unwrap().to_string(),
             dir: parent.join(name),
             admin: free_address(),
-            process: None,
+            builder: Gateway::builder_in(parent.join(name)).token(TOKEN),
+            running: None,
         };
         std::fs::create_dir(&gateway.dir).unwrap();
         gateway.write_file("identity.key", &identity.to_pem().unwrap());
@@ -44,10 +41,7 @@ impl Gateway {
     }
 
     pub(crate) fn write_file(&self, name: &str, text: &str) {
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(self.dir.join(name)).unwrap();
-        file.write_all(text.as_bytes()).unwrap();
+        self.builder.write(name, text);
     }
 
     /// Writes the configuration file, adding only what the test needs to observe the gateway.
@@ -61,29 +55,31 @@ impl Gateway {
     }
 
     pub(crate) async fn start(&mut self) -> TestResult {
-        let process = Process::builder(bin("weida-gateway").unwrap())
-            .args(["--config", "gateway.toml", "run"])
-            .current_dir(&self.dir)
-            .ready(Ready::Line("ready".to_owned()))
-            .ready_within(TIMEOUT);
-        let process = process.spawn().await;
-        self.process = Some(process.map_err(|error| format!("{}: {error}", self.name))?);
+        let started = self.builder.try_start().await;
+        self.running = Some(started.map_err(|error| format!("{}: {error}", self.name))?);
         Ok(())
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.process.as_ref().unwrap().pid()
+        self.running.as_ref().unwrap().process.pid()
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) -> TestResult {
-        let sent = self.process.as_mut().unwrap().signal(signal);
+        let sent = self.running.as_mut().unwrap().process.signal(signal);
         sent.map_err(|error| format!("{}: {error}", self.name).into())
     }
 
     /// Ends the process with `signal`, and fails if it does not exit in time or has panicked.
     pub(crate) async fn stop(&mut self, signal: Signal) -> TestResult {
         self.signal(signal)?;
-        let exited = self.process.as_mut().unwrap().wait(TIMEOUT).await.unwrap();
+        let exited = self
+            .running
+            .as_mut()
+            .unwrap()
+            .process
+            .wait(TIMEOUT)
+            .await
+            .unwrap();
         let log = self.save_log();
         if exited.is_none() {
             return Err(format!("{} did not exit within {TIMEOUT:?}", self.name).into());
@@ -96,7 +92,7 @@ impl Gateway {
 
     /// Kills the process if it runs, appends its output to `gateway.log` and returns the output.
     pub(crate) fn save_log(&mut self) -> Vec<String> {
-        let Some(mut process) = self.process.take() else {
+        let Some(Gateway { mut process, .. }) = self.running.take() else {
             return Vec::new();
         };
         if process.is_running() {
@@ -111,8 +107,7 @@ impl Gateway {
 
     /// Calls the admin API. `path` follows `/api/v1/`.
     pub(crate) async fn api(&self, method: &str, path: &str) -> TestResult<Value> {
-        let response = timeout(TIMEOUT, self.call(method, path)).await;
-        let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let response = self.call(method, path).await;
         response.map_err(|error| format!("{}: {method} {path}: {error}", self.name).into())
     }
 
@@ -137,20 +132,11 @@ impl Gateway {
     }
 
     async fn call(&self, method: &str, path: &str) -> TestResult<Value> {
-        let mut stream = TcpStream::connect(self.admin).await?;
-        let request = format!(
-            "{method} /api/v1/{path} HTTP/1.0\r\nHost: {}\r\nAuthorization: Bearer {TOKEN}\r\n\
-             Content-Length: 0\r\n\r\n",
-            self.admin
-        );
-        stream.write_all(request.as_bytes()).await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        match response.split_once("\r\n\r\n") {
-            Some((head, body)) if head.get(9..10) == Some("2") => {
-                Ok(serde_json::from_str(body).unwrap_or_default())
-            }
-            _ => Err(response.into()),
+        let target = format!("/api/v1/{path}");
+        let (status, body) = http_request(self.admin, method, &target, Some(TOKEN)).await?;
+        if !(200..300).contains(&status) {
+            return Err(format!("{status} {body}").into());
         }
+        Ok(serde_json::from_str(&body).unwrap_or_default())
     }
 }

@@ -1,25 +1,24 @@
 //! Runs independent gateways behind HAProxy, with the files in `docker/fleet`.
 
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
-use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{Process, Ready, free_address};
+use weida_testkit::{Gateway, GatewayBuilder, Process, Ready, free_address};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the gateways' configuration for the NATS server at `url`.
-pub(crate) fn jetstream_config(url: &str) -> String {
+pub fn jetstream_config(url: &str) -> String {
     shipped_file("jetstream.toml").replace("nats://nats:4222", url)
 }
 
 /// Returns the gateways' configuration for the Kafka broker at `address`.
-pub(crate) fn kafka_config(address: SocketAddr) -> String {
+pub fn kafka_config(address: SocketAddr) -> String {
     shipped_file("kafka.toml").replace("kafka:9092", &address.to_string())
 }
 
@@ -29,47 +28,40 @@ fn shipped_file(name: &str) -> String {
 }
 
 /// A gateway of a fleet.
-pub(crate) struct Member {
-    pub(crate) process: Process,
-    mqtt: SocketAddr,
-    admin: SocketAddr,
-    program: PathBuf,
-    folder: TempDir,
+#[derive(Debug)]
+pub struct Member {
+    /// The gateway.
+    pub gateway: Gateway,
+    builder: GatewayBuilder,
 }
 
 impl Member {
     /// Starts a gateway with an empty store, and waits until its routes are connected.
-    pub(crate) async fn start(program: PathBuf, config: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let config = config.replace("10.203.84.200", "127.0.0.1");
-        std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
-        Self::start_in(program, folder).await
+    pub async fn start(program: PathBuf, config: &str) -> Self {
+        let builder = Gateway::builder()
+            .program(program)
+            .config(&config.replace("10.203.84.200", "127.0.0.1"))
+            .env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", "data")
+            .env("WEIDA_GATEWAY__STORE__MIN_FREE_DISK", "0B")
+            .ready_within(TIMEOUT)
+            .grace(Duration::ZERO);
+        Self::start_with(builder).await
     }
 
     /// Starts a gateway that has exited again, with its store and a new address.
-    pub(crate) async fn start_again(self) -> Self {
-        Self::start_in(self.program, self.folder).await
+    pub async fn start_again(self) -> Self {
+        Self::start_with(self.builder).await
     }
 
-    async fn start_in(program: PathBuf, folder: TempDir) -> Self {
-        let mqtt = free_address();
-        let admin = free_address();
-        let process = Process::builder(&program)
-            .args(["run", "--config", "gateway.toml"])
-            .env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", "data")
-            .env("WEIDA_GATEWAY__STORE__MIN_FREE_DISK", "0B")
-            .env("WEIDA_GATEWAY__ADMIN__BIND", admin.to_string())
-            .env("WEIDA_GATEWAY__LISTENER__DEVICES__BIND", mqtt.to_string())
-            .current_dir(folder.path())
-            .ready(Ready::Line("ready".to_owned()))
-            .ready_within(TIMEOUT)
-            .grace(Duration::ZERO);
+    async fn start_with(builder: GatewayBuilder) -> Self {
+        // The port is reserved, because the balancer keeps using it after the gateway has exited.
+        let mqtt = free_address().to_string();
+        let builder = builder
+            .env("WEIDA_GATEWAY__ADMIN__BIND", "127.0.0.1:0")
+            .env("WEIDA_GATEWAY__LISTENER__DEVICES__BIND", mqtt);
         let member = Self {
-            process: process.spawn().await.unwrap(),
-            mqtt,
-            admin,
-            program,
-            folder,
+            gateway: builder.start().await,
+            builder,
         };
         for name in ["readings", "commands"] {
             let is_connected =
@@ -79,20 +71,9 @@ impl Member {
         member
     }
 
-    /// Returns a resource of the admin API, such as `status`.
-    pub(crate) async fn api(&self, path: &str) -> Value {
-        let mut stream = TcpStream::connect(self.admin).await.unwrap();
-        let request = format!("GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        let (_, body) = response.split_once("\r\n\r\n").unwrap();
-        serde_json::from_str(body).unwrap()
-    }
-
     /// Waits until the process has delivered, queued or skipped at least `count` commands, and
     /// returns the status of their route.
-    pub(crate) async fn wait_for_commands(&self, count: usize) -> Value {
+    pub async fn wait_for_commands(&self, count: usize) -> Value {
         self.wait_for_route("commands", |route| {
             let delivered = route["delivered"].as_u64().unwrap();
             let filtered = route["filtered"].as_u64().unwrap();
@@ -104,7 +85,7 @@ impl Member {
     async fn wait_for_route(&self, name: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let route = self.api(&format!("routes/{name}")).await;
+            let route = self.gateway.get(&format!("routes/{name}")).await;
             if is_expected(&route) {
                 return route;
             }
@@ -115,14 +96,17 @@ impl Member {
 }
 
 /// HAProxy, killed on drop.
-pub(crate) struct Balancer {
-    pub(crate) process: Process,
-    pub(crate) address: SocketAddr,
+#[derive(Debug)]
+pub struct Balancer {
+    /// The HAProxy process.
+    pub process: Process,
+    /// The address for MQTT clients.
+    pub address: SocketAddr,
 }
 
 impl Balancer {
     /// Starts HAProxy with a copy of the file's first `server` line for each of `members`.
-    pub(crate) async fn start(members: &[Member]) -> Self {
+    pub async fn start(members: &[Member]) -> Self {
         let address = free_address();
         let shipped = shipped_file("haproxy.cfg");
         let (rules, servers) = shipped
@@ -133,7 +117,7 @@ impl Balancer {
         for (member, id) in members.iter().zip(1..) {
             lines.push(format!(
                 "server gateway-{id} {} id {id}{options}\n",
-                member.mqtt
+                member.gateway.mqtt_address()
             ));
         }
         let file = tempfile::NamedTempFile::new().unwrap();

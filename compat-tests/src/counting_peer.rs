@@ -1,5 +1,7 @@
 //! A weida destination that records the numbered messages it receives.
 
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
@@ -7,7 +9,7 @@ use tokio::task::JoinSet;
 use weida::{ClientTrust, Fingerprint, Identity, Runtime, RuntimeConfig, ServerTls};
 
 /// Reports a payload of `bytes` as accepted, if its sender requested a report and is still there.
-pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
+pub async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
     if let Some(mut reporter) = reporter {
         let accepted = weida::Acknowledgement::Accepted.into();
         if reporter.report(accepted, bytes as u64).await.is_ok() {
@@ -17,11 +19,14 @@ pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: us
 }
 
 /// A weida puller that counts the messages it receives.
-pub(crate) struct Peer {
+#[derive(Debug)]
+pub struct Peer {
     seen: Arc<Mutex<BTreeMap<u32, u32>>>,
     order: Arc<Mutex<Vec<u32>>>,
-    pub(crate) address: std::net::SocketAddr,
-    pub(crate) fingerprint: String,
+    /// The QUIC address.
+    pub address: std::net::SocketAddr,
+    /// The fingerprint of the peer's key.
+    pub fingerprint: String,
     _runtime: Runtime,
     listener: weida::Listener,
     tls: ServerTls,
@@ -30,13 +35,14 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(crate) async fn start() -> Self {
+    /// Starts a peer that acknowledges every message at `/readings`.
+    pub async fn start() -> Self {
         Self::start_withholding(BTreeSet::new()).await
     }
 
     /// Starts a peer that sends no acknowledgement report for the first copy of each of these
     /// numbers.
-    pub(crate) async fn start_withholding(mut numbers: BTreeSet<u32>) -> Self {
+    pub async fn start_withholding(mut numbers: BTreeSet<u32>) -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/readings").unwrap();
@@ -85,33 +91,34 @@ impl Peer {
     }
 
     /// Closes the connections of the peer with this key, and returns their number.
-    pub(crate) fn disconnect(&self, peer: &str) -> usize {
+    pub fn disconnect(&self, peer: &str) -> usize {
         self.binding
             .disconnect(peer.parse::<Fingerprint>().unwrap())
     }
 
     /// Closes the binding and its connections.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         self.binding.close().await;
     }
 
     /// Binds the same address again, with the same key.
-    pub(crate) async fn restart(&mut self) {
+    pub async fn restart(&mut self) {
         let binding = self.listener.bind_quic(self.address, self.tls.clone());
         self.binding = binding.await.unwrap();
     }
 
     /// Returns the received numbers in order.
-    pub(crate) fn order(&self) -> Vec<u32> {
+    pub fn order(&self) -> Vec<u32> {
         self.order.lock().unwrap().clone()
     }
 
     /// Returns how often each number was received.
-    pub(crate) fn seen(&self) -> BTreeMap<u32, u32> {
+    pub fn seen(&self) -> BTreeMap<u32, u32> {
         self.seen.lock().unwrap().clone()
     }
 
-    pub(crate) fn distinct(&self) -> usize {
+    /// Returns how many different numbers were received.
+    pub fn distinct(&self) -> usize {
         self.seen.lock().unwrap().len()
     }
 }

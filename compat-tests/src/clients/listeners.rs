@@ -3,17 +3,15 @@
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::time::Duration;
 
-use serde_json::Value;
-use weida_testkit::{Process, Ready, TestCa, bin};
+use weida_testkit::{Gateway, TestCa};
 
-use super::peer::ListenerAddress;
+use super::ListenerAddress;
 
-pub(crate) struct TestGateway {
+pub(super) struct Listeners {
     /// The listeners: TCP, TLS, WebSocket, WebSocket over TLS and a Unix socket.
-    pub(crate) listeners: [ListenerAddress; 5],
-    _process: Process,
+    pub(super) listeners: [ListenerAddress; 5],
+    _gateway: Gateway,
     _folder: tempfile::TempDir,
 }
 
@@ -65,8 +63,8 @@ auth = ["unix-peer"]
 mqtt = { group = "all", share_strategy = "round-robin" }
 "##;
 
-impl TestGateway {
-    pub(crate) async fn start() -> Self {
+impl Listeners {
+    pub(super) async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let authority = TestCa::new().unwrap();
         let ca = authority.write_to(folder.path()).unwrap();
@@ -75,19 +73,18 @@ impl TestGateway {
         std::fs::set_permissions(key, Permissions::from_mode(0o600)).unwrap();
         let uid = std::fs::metadata(folder.path()).unwrap().uid();
         let configuration = CONFIGURATION.replace("UID", &uid.to_string());
-        std::fs::write(folder.path().join("gateway.toml"), configuration).unwrap();
-        let process = run(folder.path()).await;
-        let listener = |name: &str, ca: Option<&Path>, websocket| ListenerAddress {
-            port: port(&process, name),
+        let gateway = Gateway::run_in(folder.path().to_owned(), &configuration).await;
+        let listener = |port, ca: Option<&Path>, websocket| ListenerAddress {
+            port,
             socket: None,
             ca: ca.map(Path::to_owned),
             websocket,
         };
         let listeners = [
-            listener("tcp", None, false),
-            listener("tls", Some(&ca), false),
-            listener("ws", None, true),
-            listener("wss", Some(&ca), true),
+            listener(gateway.port("tcp").await, None, false),
+            listener(gateway.port("tls").await, Some(&ca), false),
+            listener(gateway.port("ws").await, None, true),
+            listener(gateway.port("wss").await, Some(&ca), true),
             ListenerAddress {
                 port: 0,
                 socket: Some(folder.path().join("mqtt.sock")),
@@ -97,37 +94,12 @@ impl TestGateway {
         ];
         Self {
             listeners,
-            _process: process,
+            _gateway: gateway,
             _folder: folder,
         }
     }
 
-    pub(crate) fn tcp(&self) -> &ListenerAddress {
+    pub(super) fn tcp(&self) -> &ListenerAddress {
         &self.listeners[0]
     }
-}
-
-/// Runs a gateway with the `gateway.toml` in `folder`.
-pub(crate) async fn run(folder: &Path) -> Process {
-    Process::builder(bin("weida-gateway").unwrap())
-        .args(["--config", "gateway.toml", "--log-format", "json", "run"])
-        .current_dir(folder)
-        .ready(Ready::Line("ready".to_owned()))
-        .ready_within(Duration::from_secs(30))
-        .grace(Duration::from_secs(12))
-        .spawn()
-        .await
-        .unwrap()
-}
-
-/// Returns a listener's port from the gateway's log.
-pub(crate) fn port(process: &Process, name: &str) -> u16 {
-    let lines = process.stderr();
-    let bound = lines
-        .iter()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .find(|line| line["msg"] == "listening" && line["listener"] == name);
-    let bound = bound.unwrap_or_else(|| panic!("no {name} in {lines:#?}"));
-    let addr = bound["addr"].as_str().unwrap();
-    addr.rsplit(':').next().unwrap().parse().unwrap()
 }

@@ -2,12 +2,12 @@
 
 use futures_util::FutureExt as _;
 
-use super::harness::TestGateway;
-use super::peer::{ClientDriver, Connect, ListenerAddress, Message, Version};
+use super::listeners::Listeners;
+use super::{ClientDriver, Connect, ListenerAddress, Message, Version};
 
 /// Runs all scenarios. A failure names its scenario and version, and does not stop the others.
-pub(crate) async fn run_all<P: ClientDriver>(peer: &mut P, versions: &[Version]) {
-    let gateway = TestGateway::start().await;
+pub async fn run_all<P: ClientDriver>(peer: &mut P, versions: &[Version]) {
+    let gateway = Listeners::start().await;
     let mut failed = Vec::new();
     for &version in versions {
         let context = &mut Scenario {
@@ -40,7 +40,7 @@ pub(crate) async fn run_all<P: ClientDriver>(peer: &mut P, versions: &[Version])
 /// The context of a scenario: a client library, a gateway and an MQTT version.
 struct Scenario<'a, P> {
     peer: &'a mut P,
-    gateway: &'a TestGateway,
+    gateway: &'a Listeners,
     version: Version,
 }
 

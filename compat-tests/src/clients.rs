@@ -1,19 +1,30 @@
 //! The interface through which the scenarios drive an MQTT client library.
 
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The time limit for one step.
-pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+mod listeners;
+mod scenarios;
 
+pub use scenarios::run_all;
+
+/// The time limit for one step.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An MQTT version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Version {
+pub enum Version {
+    /// MQTT 3.1.1.
     V311,
+    /// MQTT 5.0.
     V5,
 }
 
 impl Version {
-    pub(crate) const fn level(self) -> u8 {
+    /// Returns the protocol level in CONNECT.
+    pub const fn level(self) -> u8 {
         match self {
             Self::V311 => 4,
             Self::V5 => 5,
@@ -23,37 +34,46 @@ impl Version {
 
 /// The address and transport of a listener.
 #[derive(Debug, Clone)]
-pub(crate) struct ListenerAddress {
-    pub(crate) port: u16,
+pub struct ListenerAddress {
+    /// The TCP port on loopback.
+    pub port: u16,
     /// A Unix socket instead of the port.
-    pub(crate) socket: Option<PathBuf>,
+    pub socket: Option<PathBuf>,
     /// The CA of the listener's certificate, if it uses TLS.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// Whether to use WebSocket, at the path `/mqtt`.
-    pub(crate) websocket: bool,
+    pub websocket: bool,
 }
 
 /// The options for a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Connect {
-    pub(crate) listener: ListenerAddress,
-    pub(crate) version: Version,
-    pub(crate) clean: bool,
+pub struct Connect {
+    /// The listener to connect to.
+    pub listener: ListenerAddress,
+    /// The MQTT version.
+    pub version: Version,
+    /// Whether to discard an existing session.
+    pub clean: bool,
     /// The Session Expiry Interval, for MQTT 5.0.
-    pub(crate) expiry_secs: u32,
+    pub expiry_secs: u32,
 }
 
 /// A published or received message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Message {
-    pub(crate) topic: String,
-    pub(crate) payload: String,
-    pub(crate) qos: u8,
-    pub(crate) retain: bool,
+pub struct Message {
+    /// The topic name.
+    pub topic: String,
+    /// The payload.
+    pub payload: String,
+    /// The QoS, from 0 to 2.
+    pub qos: u8,
+    /// The RETAIN flag.
+    pub retain: bool,
 }
 
 /// A set of clients of one library, identified by client ID. Every method panics on failure.
-pub(crate) trait ClientDriver {
+#[expect(async_fn_in_trait, reason = "the scenarios run on one task")]
+pub trait ClientDriver {
     /// Whether the library supports MQTT over WebSocket.
     const WEBSOCKET: bool;
 

@@ -1,11 +1,9 @@
 //! Builds configurations whose ZeroMQ sockets have only the keys that they need.
 
-use weida_testkit::free_port;
-
-use crate::harness::Gateway;
+use weida_testkit::{Gateway, free_port};
 
 /// Starts a gateway with a weida listener and these tables. All peers may do everything.
-pub(crate) async fn start(tables: &[String]) -> Gateway {
+pub async fn start(tables: &[String]) -> Gateway {
     let base = format!(
         "[gateway]\ndata_dir = \"data\"\n[admin]\nbind = \"127.0.0.1:{}\"\n\
          [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'\n\
@@ -16,7 +14,8 @@ pub(crate) async fn start(tables: &[String]) -> Gateway {
     Gateway::run(&(base + &tables.concat())).await
 }
 
-pub(crate) fn listener(name: &str, pattern: &str) -> String {
+/// Returns the tables of a socket that allows everything.
+pub fn listener(name: &str, pattern: &str) -> String {
     format!(
         "[[listener]]\nname = '{name}'\nprotocol = 'zmq'\nbind = 'tcp://127.0.0.1:0'\n\
          pattern = '{pattern}'\nauth = ['anonymous']\n\
@@ -27,7 +26,7 @@ pub(crate) fn listener(name: &str, pattern: &str) -> String {
 
 /// Returns a route between two ends. Each is the name of a socket, a weida path or URL, or the keys
 /// of a table.
-pub(crate) fn route(name: &str, from: &str, to: &str) -> String {
+pub fn route(name: &str, from: &str, to: &str) -> String {
     let [from, to] = [from, to].map(|end| match end {
         _ if end.contains('=') => end.to_owned(),
         _ if end.contains('/') => format!("weida = '{end}'"),
@@ -36,6 +35,7 @@ pub(crate) fn route(name: &str, from: &str, to: &str) -> String {
     format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
 }
 
-pub(crate) async fn endpoint(gateway: &Gateway, name: &str) -> String {
+/// Returns the endpoint that the named socket has bound.
+pub async fn endpoint(gateway: &Gateway, name: &str) -> String {
     format!("tcp://{}", gateway.address(name).await)
 }

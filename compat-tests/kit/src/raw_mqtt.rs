@@ -1,17 +1,21 @@
 //! A minimal MQTT 3.1.1 client, for tests that control every packet.
 
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::harness::TIMEOUT;
+use crate::TIMEOUT;
 
 /// An MQTT 3.1.1 client that acknowledges nothing automatically.
-pub(crate) struct Client(TcpStream);
+#[derive(Debug)]
+pub struct Client(TcpStream);
 
 impl Client {
-    pub(crate) async fn connect(port: u16, id: &str) -> Self {
+    /// Connects with a clean session.
+    pub async fn connect(port: u16, id: &str) -> Self {
         let mut client = Self(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         let mut connect = vec![0x10, 12 + id.len() as u8, 0, 4];
         connect.extend_from_slice(b"MQTT\x04\x02\x00\x00\x00");
@@ -24,7 +28,7 @@ impl Client {
 
     /// Connects with a persistent session, and also returns whether that session existed. Returns
     /// `None` if the connection ends without a CONNACK.
-    pub(crate) async fn resume(port: u16, id: &str) -> Option<(Self, bool)> {
+    pub async fn resume(port: u16, id: &str) -> Option<(Self, bool)> {
         let mut client = Self(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         let body = [encode_string("MQTT"), vec![4, 0, 0, 0], encode_string(id)];
         client.send(&packet(0x10, &body.concat())).await;
@@ -36,7 +40,7 @@ impl Client {
     }
 
     /// Sends DISCONNECT, and waits until the server closes the connection.
-    pub(crate) async fn disconnect(mut self) {
+    pub async fn disconnect(mut self) {
         self.send(&[0xe0, 0]).await;
         let mut rest = Vec::new();
         let read = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut rest));
@@ -44,7 +48,7 @@ impl Client {
     }
 
     /// Acknowledges the next packet, a short QoS 1 message on `topic`, and returns its payload.
-    pub(crate) async fn acknowledge_next(&mut self, topic: &str) -> String {
+    pub async fn acknowledge_next(&mut self, topic: &str) -> String {
         let mut header = [0; 2];
         let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut header));
         read.await.expect("a message in time").unwrap();
@@ -56,12 +60,13 @@ impl Client {
         String::from_utf8(payload).unwrap()
     }
 
-    pub(crate) async fn send(&mut self, bytes: &[u8]) {
+    /// Sends these bytes unchanged.
+    pub async fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
     }
 
     /// Asserts that exactly these bytes arrive next.
-    pub(crate) async fn expect_bytes(&mut self, expected: &[u8]) {
+    pub async fn expect_bytes(&mut self, expected: &[u8]) {
         let mut found = vec![0; expected.len()];
         let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut found));
         read.await.expect("a response in time").unwrap();
@@ -69,7 +74,7 @@ impl Client {
     }
 
     /// Asserts that this QoS 1 message arrives next, and returns its packet ID.
-    pub(crate) async fn expect_publish(&mut self, topic: &str, payload: &[u8]) -> u16 {
+    pub async fn expect_publish(&mut self, topic: &str, payload: &[u8]) -> u16 {
         let expected = publish(topic, 0, payload);
         let mut found = vec![0; expected.len()];
         let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut found));
@@ -81,13 +86,14 @@ impl Client {
     }
 
     /// Asserts that nothing arrives within `duration`.
-    pub(crate) async fn expect_silence(&mut self, duration: Duration) {
+    pub async fn expect_silence(&mut self, duration: Duration) {
         let mut found = [0; 64];
         let read = tokio::time::timeout(duration, self.0.read(&mut found)).await;
         assert!(read.is_err(), "{found:?}");
     }
 
-    pub(crate) async fn subscribe(&mut self, filter: &str) {
+    /// Subscribes, and waits for the SUBACK.
+    pub async fn subscribe(&mut self, filter: &str) {
         let mut subscribe = vec![0x82, 5 + filter.len() as u8, 0, 1, 0, filter.len() as u8];
         subscribe.extend_from_slice(filter.as_bytes());
         subscribe.push(1);
@@ -97,7 +103,7 @@ impl Client {
 }
 
 /// Encodes a QoS 1 PUBLISH.
-pub(crate) fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
+pub fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
     let len = (topic.len() + payload.len()) as u8 + 4;
     let mut packet = vec![0x32, len, 0, topic.len() as u8];
     packet.extend_from_slice(topic.as_bytes());
@@ -106,13 +112,14 @@ pub(crate) fn publish(topic: &str, id: u16, payload: &[u8]) -> Vec<u8> {
     packet
 }
 
-pub(crate) fn puback(id: u16) -> [u8; 4] {
+/// Encodes a PUBACK.
+pub fn puback(id: u16) -> [u8; 4] {
     let [high, low] = id.to_be_bytes();
     [0x40, 2, high, low]
 }
 
 /// Encodes a CONNECT with a clean session and an optional login.
-pub(crate) fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
+pub fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
     let flags = if login.is_some() { 0xC2 } else { 0x02 };
     let mut body = encode_string("MQTT");
     body.extend([4, flags, 0, 60]);
@@ -124,12 +131,14 @@ pub(crate) fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
     packet(0x10, &body)
 }
 
-pub(crate) fn encode_string(text: &str) -> Vec<u8> {
+/// Encodes a string with its length prefix.
+pub fn encode_string(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.len()).unwrap();
     [&length.to_be_bytes(), text.as_bytes()].concat()
 }
 
-pub(crate) fn packet(first: u8, body: &[u8]) -> Vec<u8> {
+/// Encodes a packet from its first byte and its body.
+pub fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = vec![first];
     let mut rest = body.len();
     loop {
@@ -145,7 +154,7 @@ pub(crate) fn packet(first: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends `connect`, and returns the stream and the CONNACK return code.
-pub(crate) async fn session(port: u16, connect: &[u8]) -> (TcpStream, u8) {
+pub async fn session(port: u16, connect: &[u8]) -> (TcpStream, u8) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     stream.write_all(connect).await.unwrap();
     let mut connack = [0; 4];
