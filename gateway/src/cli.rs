@@ -31,6 +31,7 @@ mod sessions;
 mod spool;
 mod status;
 mod store;
+mod store_dispatch;
 mod tap;
 mod tap_record;
 mod terminal;
@@ -179,7 +180,7 @@ pub fn main() -> ExitCode {
         Command::Routes(routes) => routes::run(&global, &routes),
         Command::Tap(tap) => tap::run(&global, &tap),
         Command::Publish(publish) => publish::run(&global, &publish),
-        Command::Store(store) => store::run(&global, &store),
+        Command::Store(store) => store_dispatch::run(&global, &store),
         Command::Queues(queues) => queues::run(&global, &queues),
         Command::Spool(spool) => spool::run(&global, &spool),
         Command::Bans(bans) => bans::run(&global, &bans),

@@ -51,14 +51,14 @@ pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, 
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
 pub(crate) use self::fill::{FillLevel, approximate_size};
-pub use self::history::{DroppedMessages, HistoryRange, TrafficSeries};
+pub use self::history::{DroppedMessages, HistoryRange, TrafficRate, TrafficSeries};
 pub use self::membership::ClusterView;
 pub(crate) use self::membership::Membership;
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
 pub(crate) use self::retirement::RetirementStatus;
-pub use self::samples::{LastError, Monitor, TrafficRate};
+pub use self::samples::{LastError, Monitor};
 pub use self::sessions::SessionInfo;
 pub(crate) use self::unmatched::Unmatched;
 

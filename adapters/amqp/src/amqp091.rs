@@ -11,18 +11,20 @@
 mod adapter;
 mod client;
 mod config;
+mod endpoints;
 mod routes;
 
 pub use adapter::Amqp091Broker;
 pub use adapter::connector::{Connector, ConnectorConfig};
-pub use client::topology::{Binding, Declarations, Topology};
+pub use client::topology::{Declarations, Topology};
 pub use client::value::{Table, Value};
-pub use config::endpoints::{ExchangeSink, QueueSource};
 pub use config::{
     AmqpOptions, Broker, BrokerOptions, Exchange, Mechanism, Queue, QueueBinding, QueueKind,
     ReplyMode, SinkConfig, SourceConfig, TopologyMode,
 };
 
+pub use self::client::binding::Binding;
+pub use self::endpoints::{ExchangeSink, QueueSource};
 pub(crate) use client::managed::{ConnectionSnapshot, ManagedConnection};
 pub(crate) use client::value::{DeliveryMode, INVALID_UTF8_MARKER, Properties, ReceivedMessage};
 pub(crate) use client::{

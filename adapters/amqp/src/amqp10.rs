@@ -19,6 +19,7 @@ mod auth;
 mod client;
 pub mod codec;
 pub mod config;
+mod io;
 mod listener;
 mod metrics;
 mod routes;

@@ -36,6 +36,7 @@ mod diagnostics;
 mod document;
 pub mod files;
 pub mod hints;
+mod key_order;
 mod mask;
 mod reader;
 pub mod schema;
@@ -55,6 +56,7 @@ use std::fmt::Debug;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 
+pub use self::key_order::ordered_schema;
 pub use de::invalid;
 pub use diagnostics::{Diagnostic, Diagnostics, Location, Severity, nearest};
 pub use document::Document;

@@ -4,6 +4,7 @@
 //! server (accept) -> connection (TLS, hyper) -> login -> handler (ACL, body) -> routes::source
 //! ```
 
+pub(crate) mod accept;
 mod connection;
 mod handler;
 pub(crate) mod login;

@@ -2,7 +2,6 @@
 
 mod broker;
 mod listener;
-mod validate;
 
 use weida_engine::adapter::{AnyAdapter, Exchange, SinkCaps, SourceCaps, Support};
 use weida_engine::engine::Unroutable;

@@ -6,6 +6,7 @@
 //! | `auth`, `acl` | Authentication and authorization |
 //! | `session` | Sessions, queues, wills and takeover |
 //! | `router` | Subscription matching, shared subscriptions and retained messages |
+//! | `settlement`, `waiting_sinks` | The outcomes of routed messages, and the routes that wait |
 //! | `replies` | Routed requests that wait for a client's reply |
 //! | [`store`] | Persistence of sessions and retained messages |
 //! | `quota` | The tenants' shares of a limit |
@@ -18,8 +19,10 @@ pub(crate) mod quota;
 pub(crate) mod replies;
 pub(crate) mod router;
 pub(crate) mod session;
+pub(crate) mod settlement;
 pub mod store;
 pub(crate) mod sys;
+pub(crate) mod waiting_sinks;
 
 use std::sync::Arc;
 

@@ -33,6 +33,7 @@ mod reconnect;
 mod record;
 mod reload;
 mod retained;
+mod retirement;
 mod session;
 mod subscriptions;
 mod trial;

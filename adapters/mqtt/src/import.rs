@@ -6,6 +6,7 @@
 mod acl;
 mod bridges;
 mod conf;
+mod filters;
 mod listeners;
 mod routes;
 

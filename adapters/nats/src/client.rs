@@ -24,7 +24,9 @@ mod library;
 mod login;
 mod notice;
 pub(crate) mod reason;
+pub(crate) mod server_details;
 
+pub(crate) use self::server_details::ServerDetails;
 pub(crate) use broker::Broker;
 pub(crate) use connection::{Connection, Event};
 pub(crate) use connector::{RouteConnector, RouteHandler};
@@ -36,6 +38,6 @@ pub(crate) use jetstream::{
 };
 pub(crate) use library::{
     ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage,
-    RequestError, ServerDetails, SubscriptionReader,
+    RequestError, SubscriptionReader,
 };
 pub(crate) use notice::ServerNotice;

@@ -15,19 +15,21 @@
 
 mod adapter;
 pub mod config;
+mod framing;
 mod listener;
 pub mod metrics;
+mod output;
 mod routes;
 mod setup;
 mod socket_context;
 
+pub use self::framing::frame_list::{FrameList, LayoutError};
+pub use self::framing::frames::FrameLayout;
+pub use self::framing::routing_id::RoutingId;
+pub use self::framing::topic::{TopicEncoding, TopicSeparator, ZEROMQ};
 pub use adapter::adapters;
 pub use adapter::component::ZmqSocket;
 pub use config::pattern::SocketPattern;
-pub use routes::frame_list::{FrameList, LayoutError};
-pub use routes::frames::FrameLayout;
-pub use routes::routing_id::RoutingId;
-pub use routes::topic::{TopicEncoding, TopicSeparator, ZEROMQ};
 
 /// Maximum number of messages moved between a socket and a route in one batch.
 const BATCH_MESSAGES: usize = 128;

@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 #[cfg(feature = "bridge")]
 pub(crate) use adapter_ext::PublishCounts;
 pub(crate) use attach::{AttachError, NewPeer, PipeSignals};
-pub(crate) use direct_write::{DirectWrite, DirectWriter};
+pub(crate) use direct_write::DirectWrite;
 pub(crate) use inbound::Received;
 pub(crate) use outbound::OutboundStatus;
 use pipe::Pipe;
@@ -41,6 +41,7 @@ use prefixes::PrefixTable;
 pub(crate) use prefixes::has_prefix;
 pub(crate) use refusals::{PeerOrigin, RefusalTracker};
 
+pub(crate) use self::pipe::DirectWriter;
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::options::{LiveOption, SocketOptions};

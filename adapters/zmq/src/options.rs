@@ -7,8 +7,8 @@ mod table;
 pub(crate) mod validate;
 
 pub use live::LiveOption;
-pub use named::{OptionInfo, OptionSupport, OptionValue};
-pub use table::OPTIONS;
+pub use named::OptionValue;
+pub use table::{OPTIONS, OptionInfo, OptionSupport};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

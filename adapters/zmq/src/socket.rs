@@ -5,7 +5,6 @@
 mod draft;
 mod halves;
 pub(crate) mod handle;
-pub(crate) mod inproc;
 mod macros;
 mod patterns;
 mod poll;

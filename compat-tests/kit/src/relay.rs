@@ -5,9 +5,9 @@ mod rng;
 mod tcp;
 mod udp;
 
-pub use rng::{DatagramFaults, FaultRng};
+pub use rng::{DatagramFaults, FaultRng, UdpFaults};
 pub use tcp::{TcpFaults, TcpRelay};
-pub use udp::{UdpCounts, UdpFaults, UdpRelay};
+pub use udp::{UdpCounts, UdpRelay};
 
 /// A direction of traffic through a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

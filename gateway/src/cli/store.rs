@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
-use super::{Exit, GlobalArgs, terminal};
-use crate::config::{Config, StoreEngine, StoreSettings};
+use super::{Exit, terminal};
+use crate::config::{Config, StoreSettings};
 use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::DataDir;
 use crate::storage::log::tools::{self, Findings, Snapshot};
@@ -36,7 +36,7 @@ const TABLES: [(&str, &str, u8); 6] = [
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(subcommand)]
-    command: Command,
+    pub(super) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
@@ -68,20 +68,6 @@ pub(super) enum Command {
         /// Folder that `store backup` has written.
         folder: PathBuf,
     },
-}
-
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
-    let config = global.load(&[])?;
-    if config.store.engine == StoreEngine::Memory {
-        return Err(terminal::fail_with(
-            "the store has no files, because `store.engine` is \"memory\"",
-        ));
-    }
-    #[cfg(feature = "cluster")]
-    if let Some(cluster) = crate::cluster::Cluster::new(config.clone().into()) {
-        return super::cluster_command::run_store(global, &cluster, &arguments.command);
-    }
-    run_on(&config, &config.store, &arguments.command)
 }
 
 pub(super) fn run_on(

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{AnyAdapter, RoleKind};
-use weida_engine::config::schema::{self, KnownKey, ordered};
-use weida_engine::config::{BrokerConfig, Limits, ListenerConfig};
+use weida_engine::config::schema::{self, KnownKey};
+use weida_engine::config::{BrokerConfig, Limits, ListenerConfig, ordered_schema};
 use weida_login::CredentialConfig;
 
 use super::admin::AdminTable;
@@ -55,16 +55,19 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         [shared].into_iter().chain(options).collect::<Vec<_>>()
     };
     let mut broker = merge_schemas(
-        with_name_key(&ordered::<BrokerCommonKeys>()),
-        &ordered::<BrokerConfig>(),
+        with_name_key(&ordered_schema::<BrokerCommonKeys>()),
+        &ordered_schema::<BrokerConfig>(),
     );
     if let Some(order) = broker["x-order"].as_array_mut() {
         order.splice(..0, BROKER_ORDER.map(Value::from));
     }
-    let mut listener = ordered::<ListenerCommonKeys>();
+    let mut listener = ordered_schema::<ListenerCommonKeys>();
     listener["required"] = json!(["protocol"]);
-    let listener = merge_schemas(with_name_key(&listener), &ordered::<ListenerConfig>());
-    let limits = merge_schemas(ordered::<Limits>(), &ordered::<MemoryTable>());
+    let listener = merge_schemas(
+        with_name_key(&listener),
+        &ordered_schema::<ListenerConfig>(),
+    );
+    let limits = merge_schemas(ordered_schema::<Limits>(), &ordered_schema::<MemoryTable>());
 
     let mut tables = instance(RoleKind::Broker, broker);
     tables.push(table("route", true, route()));
@@ -74,17 +77,17 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
     }
     tables.extend(instance(RoleKind::Listener, listener));
     tables.extend([
-        table("acl", true, ordered::<AclRule>()),
-        table("credential", true, ordered::<CredentialConfig>()),
-        table("gateway", false, ordered::<GatewayTable>()),
-        table("admin", false, ordered::<AdminTable>()),
-        table("store", false, ordered::<StoreTable>()),
-        table("telemetry", false, ordered::<TelemetryTable>()),
+        table("acl", true, ordered_schema::<AclRule>()),
+        table("credential", true, ordered_schema::<CredentialConfig>()),
+        table("gateway", false, ordered_schema::<GatewayTable>()),
+        table("admin", false, ordered_schema::<AdminTable>()),
+        table("store", false, ordered_schema::<StoreTable>()),
+        table("telemetry", false, ordered_schema::<TelemetryTable>()),
         table("limits", false, limits),
-        table("identity", false, ordered::<IdentityTable>()),
+        table("identity", false, ordered_schema::<IdentityTable>()),
         #[cfg(feature = "cluster")]
-        table("cluster", false, ordered::<ClusterConfig>()),
-        table("tenant", true, with_name_key(&ordered::<Tenant>())),
+        table("cluster", false, ordered_schema::<ClusterConfig>()),
+        table("tenant", true, with_name_key(&ordered_schema::<Tenant>())),
     ]);
     tables
 }
@@ -96,16 +99,19 @@ fn route() -> Value {
         "x-order": ["from", "to"],
     });
     for (key, end) in [("from", "source"), ("to", "destination")] {
-        base_schema["properties"][key] = ordered::<EndTarget>();
+        base_schema["properties"][key] = ordered_schema::<EndTarget>();
         base_schema["properties"][key]["description"] =
             format!("The {end}. Its other keys depend on the protocol.").into();
     }
-    merge_schemas(with_name_key(&base_schema), &ordered::<RouteOptions>())
+    merge_schemas(
+        with_name_key(&base_schema),
+        &ordered_schema::<RouteOptions>(),
+    )
 }
 
 /// Adds the key `name` to a table's schema, as its first key.
 fn with_name_key(table: &Value) -> Value {
-    let mut named = merge_schemas(ordered::<Named>(), table);
+    let mut named = merge_schemas(ordered_schema::<Named>(), table);
     named["description"] = table["description"].clone();
     named
 }

@@ -12,8 +12,6 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::Counters;
 
-use super::samples::TrafficRate;
-
 /// The time range of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HistoryRange {
@@ -235,6 +233,21 @@ impl PointRing {
             lost: drops.collect(),
         }
     }
+}
+
+/// The traffic of a route, per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TrafficRate {
+    /// Messages received.
+    pub received: f64,
+    /// Messages delivered.
+    pub delivered: f64,
+    /// Messages dropped.
+    pub dropped: f64,
+    /// Payload bytes received.
+    pub received_bytes: f64,
+    /// Payload bytes that were delivered.
+    pub delivered_bytes: f64,
 }
 
 #[cfg(test)]

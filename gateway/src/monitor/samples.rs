@@ -17,26 +17,11 @@ use weida_engine::{Counters, RouteId};
 use super::GatewayState;
 use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
 use super::fill::FillTrends;
-use super::history::{HistoryRange, TrafficHistory, TrafficSeries};
+use super::history::{HistoryRange, TrafficHistory, TrafficRate, TrafficSeries};
 use super::unmatched::MatchWatches;
 
 /// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
 const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
-
-/// The traffic of a route, per second.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct TrafficRate {
-    /// Messages received.
-    pub received: f64,
-    /// Messages delivered.
-    pub delivered: f64,
-    /// Messages dropped.
-    pub dropped: f64,
-    /// Payload bytes received.
-    pub received_bytes: f64,
-    /// Payload bytes that were delivered.
-    pub delivered_bytes: f64,
-}
 
 /// The most recent error, which may since have been resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]

@@ -16,6 +16,7 @@ use weida_engine::{DropCause, StoreError};
 use weida_expr::EvalError;
 
 use super::keys::Table;
+use super::quota::QuotaMember;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
 use crate::config::DeadLetterBounds;
@@ -197,6 +198,12 @@ impl DeadLetterIndex {
             evicted.push((victim, self.remove(victim)?));
         }
         Some(evicted)
+    }
+}
+
+impl QuotaMember for DeadLetterQueue {
+    fn quota_bytes(&self) -> u64 {
+        self.size().1
     }
 }
 

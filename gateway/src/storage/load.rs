@@ -16,7 +16,7 @@ use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
-use super::quota::{QuotaMember, TenantQuota};
+use super::quota::TenantQuota;
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row};
@@ -170,10 +170,10 @@ impl Persistence {
             return;
         };
         if let Some(spool) = routes.spools.get(&key) {
-            quota.add_member(key, QuotaMember::Spool(Arc::downgrade(spool)));
+            quota.add_member(key, spool);
         }
         if let Some(dead_letters) = routes.dead_letters.get(&key) {
-            quota.add_member(key, QuotaMember::DeadLetters(Arc::downgrade(dead_letters)));
+            quota.add_member(key, dead_letters);
         }
         routes.quotas.insert(key, Arc::clone(quota));
     }
@@ -220,7 +220,7 @@ impl Persistence {
         }
         let spool = Spool::new(self.route_store(&mut routes, route), spool);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.add_member(key, QuotaMember::Spool(Arc::downgrade(&spool)));
+            quota.add_member(key, &spool);
         }
         routes.spools.insert(key, Arc::clone(&spool));
         spool
@@ -239,7 +239,7 @@ impl Persistence {
         });
         let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.add_member(key, QuotaMember::DeadLetters(Arc::downgrade(&dead_letters)));
+            quota.add_member(key, &dead_letters);
         }
         routes.dead_letters.insert(key, Arc::clone(&dead_letters));
         dead_letters

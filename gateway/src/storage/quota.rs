@@ -7,32 +7,19 @@ use parking_lot::Mutex;
 use weida_engine::StoreError;
 use weida_engine::store::Batch;
 
-use super::dead_letter::DeadLetterQueue;
 use super::keys::RouteHash;
-use super::spool::Spool;
 
 /// The store quota of one tenant.
 #[derive(Debug)]
 pub(crate) struct TenantQuota {
     max_bytes: u64,
-    members: Mutex<Vec<(RouteHash, QuotaMember)>>,
+    members: Mutex<Vec<(RouteHash, Weak<dyn QuotaMember>)>>,
 }
 
 /// A spool or dead-letter queue that counts toward a quota.
-#[derive(Debug)]
-pub(crate) enum QuotaMember {
-    Spool(Weak<Spool>),
-    DeadLetters(Weak<DeadLetterQueue>),
-}
-
-impl QuotaMember {
-    /// Returns the stored payload bytes, or `None` if the storage has been dropped.
-    fn stored_bytes(&self) -> Option<u64> {
-        Some(match self {
-            Self::Spool(spool) => spool.upgrade()?.stored_bytes(),
-            Self::DeadLetters(queue) => queue.upgrade()?.size().1,
-        })
-    }
+pub(crate) trait QuotaMember: Send + Sync {
+    /// Returns the stored payload bytes.
+    fn quota_bytes(&self) -> u64;
 }
 
 impl TenantQuota {
@@ -43,9 +30,10 @@ impl TenantQuota {
         })
     }
 
-    pub(crate) fn add_member(&self, route: RouteHash, member: QuotaMember) {
+    pub(crate) fn add_member(&self, route: RouteHash, member: &Arc<impl QuotaMember + 'static>) {
         let mut members = self.members.lock();
-        members.retain(|(_, member)| member.stored_bytes().is_some());
+        members.retain(|(_, member)| member.strong_count() > 0);
+        let member = Arc::downgrade(member);
         members.push((route, member));
     }
 
@@ -59,7 +47,7 @@ impl TenantQuota {
         let members = self.members.lock();
         let sizes = members
             .iter()
-            .filter_map(|(_, member)| member.stored_bytes());
+            .filter_map(|(_, member)| Some(member.upgrade()?.quota_bytes()));
         (sizes.sum(), self.max_bytes)
     }
 

@@ -9,6 +9,7 @@ use weida_engine::store::Batch;
 use weida_engine::{Envelope, StoreError};
 
 use super::keys::Table;
+use super::quota::QuotaMember;
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row, encode_row};
@@ -30,6 +31,12 @@ pub(crate) struct Spool {
     pub(super) recovered: SpoolContents,
     /// The payload bytes that count toward the tenant's quota.
     pub(super) bytes: AtomicU64,
+}
+
+impl QuotaMember for Spool {
+    fn quota_bytes(&self) -> u64 {
+        self.stored_bytes()
+    }
 }
 
 impl Spool {

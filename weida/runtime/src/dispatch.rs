@@ -16,7 +16,9 @@ use tokio_util::task::TaskTracker;
 use crate::connection::{Connection, uses_sequence_numbers};
 
 mod accept_loop;
+mod accept_stream;
 mod backlog;
+mod by_path;
 mod consumer;
 mod data;
 mod delivery;

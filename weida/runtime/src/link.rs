@@ -13,11 +13,13 @@ use crate::link::inproc::InprocLink;
 use crate::link::unix::SocketGroup;
 use crate::stats::TransportStats;
 
+mod error;
 mod halves;
 pub(crate) mod inproc;
 pub(crate) mod unix;
 
-pub(crate) use halves::{RecvError, RecvHalf, SendError, SendHalf, varint};
+pub(crate) use self::error::{RecvError, SendError};
+pub(crate) use halves::{RecvHalf, SendHalf, varint};
 
 /// An established transport connection.
 #[derive(Clone)]

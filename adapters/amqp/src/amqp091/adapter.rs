@@ -18,10 +18,10 @@ use weida_engine::config::{
 use weida_engine::engine::Unroutable;
 use weida_engine::{Adapter, ComponentContext, LossDescription, report};
 
-use super::config::endpoints::{ExchangeSink, QueueSource};
 use super::config::{
     Broker, BrokerOptions, Mechanism, QueueKind, ReplyMode, SinkConfig, SourceConfig,
 };
+use super::endpoints::{ExchangeSink, QueueSource};
 use crate::broker::Mechanism as Sasl;
 use crate::broker::{self, BrokerHandle};
 use crate::{check, reserved_routing_keys};

@@ -13,8 +13,10 @@
 //! | `value` | field values and message properties |
 //! | `convert` | converts field values and properties in both directions |
 
+pub(crate) mod binding;
 mod connection;
 mod convert;
+mod error;
 mod frame_sanitizer;
 mod heartbeat;
 pub(crate) mod managed;
@@ -23,8 +25,9 @@ mod returns;
 pub(crate) mod topology;
 pub(crate) mod value;
 
+pub(crate) use self::error::ClientError;
 pub(crate) use connection::{
-    Channel, ChannelDelivery, ClientError, Connection, ConnectionEvent, ConsumeOptions, Consumer,
-    PublishResult, PublisherConfirm,
+    Channel, ChannelDelivery, Connection, ConnectionEvent, ConsumeOptions, Consumer, PublishResult,
+    PublisherConfirm,
 };
 pub(crate) use open::open;

@@ -1,7 +1,5 @@
 //! The `[[broker]]`, `from` and `to` configuration tables for AMQP 0-9-1.
 
-pub(crate) mod endpoints;
-
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;

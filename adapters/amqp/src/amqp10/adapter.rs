@@ -8,14 +8,14 @@
 //! | `connector` | starts and stops the routes of a broker |
 
 mod broker;
-mod component;
 mod connector;
+mod dialer;
 mod listener;
 mod probe;
 mod server;
 
+pub use self::listener::component::ListenerHandle;
 pub use broker::Amqp10Broker;
-pub use component::ListenerHandle;
 pub use connector::{Connector, ConnectorConfig};
 pub use listener::Amqp10Listener;
 pub use server::{AccessHandle, Server};

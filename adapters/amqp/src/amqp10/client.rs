@@ -7,8 +7,8 @@
 //! | `connection` | the socket and protocol state of one connection |
 //! | `link` | builds each link, and checks what the broker provides |
 
+pub(crate) mod address;
 pub(crate) mod connection;
-pub(crate) mod dialer;
 mod link;
 
 pub(crate) use connection::{BrokerConnection, ClientError, Product};

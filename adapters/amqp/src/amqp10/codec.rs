@@ -25,6 +25,7 @@
     clippy::cast_possible_truncation
 )]
 
+mod decode_error;
 mod error;
 mod frame;
 #[doc(hidden)]
@@ -42,7 +43,8 @@ mod transfer;
 mod value;
 mod writer;
 
-pub use error::{Condition, DecodeError, ErrorBody};
+pub use self::decode_error::DecodeError;
+pub use error::{Condition, ErrorBody};
 pub use frame::{
     Decoded, Frame, FrameError, FrameKind, ProtocolHeader, decode_frame, encode_empty,
 };

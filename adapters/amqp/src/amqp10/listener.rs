@@ -23,13 +23,10 @@ mod durable_link;
 mod login;
 mod outgoing;
 mod pending_attach;
-mod read_buffer;
 mod registration;
 mod shared;
 mod socket;
 mod uploads;
 
 pub(crate) use accept::accept;
-pub(crate) use read_buffer::ReadBuffer;
 pub(crate) use shared::ListenerShared;
-pub(crate) use socket::write_or_flush;

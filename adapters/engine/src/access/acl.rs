@@ -10,6 +10,7 @@
 //! - A variable whose value is missing or unsafe removes an allow pattern, and widens a deny
 //!   pattern.
 
+mod client;
 mod parsed;
 mod pattern;
 mod permissions;
@@ -18,7 +19,8 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
-pub use parsed::{AclClient, ParsedAclRule};
+pub use self::client::AclClient;
+pub use parsed::ParsedAclRule;
 pub use pattern::{AclPattern, ClientIdGlob, Coverage, Pattern, UNKNOWN, fill_variables};
 pub use permissions::{Access, AccessDenied, Permissions};
 pub use rule::{AclRule, OnExceed, PublishRate};

@@ -85,9 +85,9 @@ impl AnyAdapter {
                 end.config()
                     .is_none_or(|source| A::may_replay(source, publish))
             },
-            options_schema: crate::config::schema::ordered::<A::Options>,
-            source_schema: crate::config::schema::ordered::<A::Source>,
-            sink_schema: crate::config::schema::ordered::<A::Sink>,
+            options_schema: crate::config::ordered_schema::<A::Options>,
+            source_schema: crate::config::ordered_schema::<A::Source>,
+            sink_schema: crate::config::ordered_schema::<A::Sink>,
         };
         Self(Arc::new((
             info,

@@ -232,3 +232,11 @@ impl Reader {
         current_table_keys.chain(others).collect()
     }
 }
+
+impl Section {
+    /// Returns a reader, for a table whose keys are spread over several structs.
+    #[must_use]
+    pub fn reader(&self) -> Reader {
+        Reader::new(self.clone())
+    }
+}

@@ -1,14 +1,11 @@
 //! JSON Schemas of configuration tables, from which help texts and the configuration reference are
 //! generated.
 
-use std::sync::Arc;
-
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::tree::{Entry, Origin, Table, Value as Toml, join};
-use super::{Config, Diagnostics, Reader, Section};
+use super::tree::join;
 
 /// A key that is valid in some table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,46 +30,6 @@ pub fn of<T: JsonSchema>() -> Value {
     schema.remove("title");
     let mut schema = schema.to_value();
     simplify(&mut schema);
-    schema
-}
-
-/// Like [`of`], but each table also lists its keys in declaration order, as `x-order`.
-#[must_use]
-pub fn ordered<T: Config>() -> Value {
-    // A schema sorts its keys. Serde reveals their order when it reads an empty table.
-    fn skeleton(schema: &Value) -> Arc<Table> {
-        let nested = properties(schema).filter(|(_, inner)| table(inner).is_some());
-        let entries = nested.map(|(key, inner)| {
-            let mut entry = Entry::new(key, Toml::Table(skeleton(inner)), &Origin::Unknown);
-            if inner["type"] == "array" {
-                entry.node.value = Toml::Array(vec![entry.node.clone()]);
-            }
-            entry
-        });
-        let entries = entries.collect();
-        Arc::new(Table { entries })
-    }
-
-    fn annotate(schema: &mut Value, skeleton: &Table, reader: &Reader) {
-        let Some(schema) = table_mut(schema) else {
-            return;
-        };
-        schema["x-order"] = reader.fields(skeleton).into();
-        for entry in &skeleton.entries {
-            for inner in entry.node.tables() {
-                annotate(&mut schema["properties"][&entry.key], inner, reader);
-            }
-        }
-    }
-
-    let mut schema = of::<T>();
-    let section = Section {
-        table: skeleton(&schema),
-        ..Section::default()
-    };
-    let mut reader = section.reader();
-    reader.read::<T>(&mut Diagnostics::default());
-    annotate(&mut schema, &section.table, &reader);
     schema
 }
 

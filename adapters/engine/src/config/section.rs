@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::mask::is_secret;
-use super::reader::Reader;
 use super::schema::KnownKey;
 use super::tree::{Entry, Node, Origin, Table, Value, join, split};
 use super::{Config, Diagnostics, Location};
@@ -266,12 +265,6 @@ impl Section {
                     help: "remove `{key}`");
             }
         }
-    }
-
-    /// Returns a reader, for a table whose keys are spread over several structs.
-    #[must_use]
-    pub fn reader(&self) -> Reader {
-        Reader::new(self.clone())
     }
 
     /// Parses the table and reports unknown keys. See [`Reader::read`].

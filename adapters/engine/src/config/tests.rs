@@ -140,7 +140,7 @@ fn secret_in_place_of_a_variable_name_is_not_shown() {
 
 #[test]
 fn schema_lists_keys_in_declaration_order() {
-    let keys = schema::keys(&schema::ordered::<Optional>(), "");
+    let keys = schema::keys(&ordered_schema::<Optional>(), "");
     let keys: Vec<&str> = keys.iter().map(|(_, key)| key.as_str()).collect();
     assert_eq!(
         keys.join(" "),

@@ -14,6 +14,7 @@ use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig}
 use weida_engine::report;
 
 use crate::config::listener::{ListenerOptions, SourceConfig};
+use crate::listener::accept;
 use crate::listener::server::{self, DEFAULT_MAX_SESSIONS, ListenerState, Settings};
 use crate::routes::topic::{Filter, TOPICS};
 
@@ -154,7 +155,7 @@ impl Adapter for HttpListener {
             address: socket.local_addr()?,
         };
         let drain = spec.settings.drain_timeout;
-        let task = Task::new(move |shutdown| server::run(state, socket, drain, shutdown));
+        let task = Task::new(move |shutdown| accept::run(state, socket, drain, shutdown));
         Ok((handle, task))
     }
 }

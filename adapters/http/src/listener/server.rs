@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 use weida_engine::access::acl::ParsedAclRule;
 use weida_engine::access::auth::Admission;
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
@@ -13,9 +11,8 @@ use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
 use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedOp};
 use weida_engine::{ComponentContext, Principal, Rejection, RouteTable};
 use weida_net::ServerTls;
-use weida_net::accept::{AcceptLimits, AcceptLoop, SessionCounter, SessionLimits, SessionPermit};
+use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
-use super::connection;
 use super::memory::BodyMemory;
 use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::routes::source::RouteSource;
@@ -39,7 +36,7 @@ fn body_memory(config: &ListenerConfig) -> usize {
     BODY_MEMORY.max(2 * max_body_bytes(config))
 }
 
-fn max_sessions(config: &ListenerConfig) -> usize {
+pub(super) fn max_sessions(config: &ListenerConfig) -> usize {
     config.max_sessions.map_or(DEFAULT_MAX_SESSIONS, Count::get)
 }
 
@@ -111,12 +108,12 @@ pub(crate) struct ListenerState {
     pub(super) body_memory: BodyMemory,
     /// By the first digit of the status code: up to 3, 4 and 5.
     responses: [Counter; 3],
-    settings: RwLock<Arc<Settings>>,
+    pub(super) settings: RwLock<Arc<Settings>>,
     pub(super) admission: Arc<Admission>,
     /// The number of connections that have logged in, in total and for each principal.
     sessions: SessionCounter,
     session_gauge: Gauge,
-    scope: MetricsScope,
+    pub(super) scope: MetricsScope,
 }
 
 /// A guard that counts a connection toward the session limits.
@@ -205,29 +202,4 @@ impl ListenerState {
         self.count_rejection(rejection.op, rejection.cause);
         self.settings().table.record_rejection(rejection);
     }
-}
-
-/// Serves connections until `shutdown`, and then lets their current requests finish.
-pub(crate) async fn run(
-    state: Arc<ListenerState>,
-    socket: std::net::TcpListener,
-    drain: Duration,
-    shutdown: CancellationToken,
-) -> Result<(), ComponentError> {
-    let socket = TcpListener::from_std(socket)?;
-    let accepted = state.scope.counter(&metrics::LISTENER_ACCEPTED);
-    let stop = shutdown.child_token();
-    let limits = || AcceptLimits::new(&state.admission, max_sessions(&state.settings().config));
-    let serve = |(stream, peer)| {
-        accepted.inc();
-        connection::serve(Arc::clone(&state), stream, peer, stop.clone())
-    };
-    let accept_loop = AcceptLoop {
-        name: &state.name,
-        stop: &stop,
-        closing: &stop,
-        drain,
-    };
-    accept_loop.run(socket, limits, serve).await?;
-    Ok(())
 }

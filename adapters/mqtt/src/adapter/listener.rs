@@ -1,5 +1,7 @@
 //! The adapter for MQTT listeners. One [`MqttServer`] serves all of them.
 
+mod validate;
+
 use std::cmp::Reverse;
 
 use tracing::{error, warn};
@@ -13,7 +15,6 @@ use weida_engine::adapter::{
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
-use super::validate;
 use crate::config::{
     AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_MAX_SESSIONS,
     EgressRoute, FixedLimits, IngressRoute, Listener, ListenerOptions, ListenerSourceConfig,

@@ -6,13 +6,10 @@
 //! sessions' queues.
 
 mod cow_map;
-mod message;
 mod replay;
 mod retained;
-mod settlement;
 mod shared;
 mod trie;
-mod waiting_sinks;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,27 +21,21 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use cow_map::CowMap;
-pub(crate) use message::{ContentLocation, Message, seconds_left};
-pub(crate) use replay::RetainedReplays;
-pub(crate) use retained::{
-    Cursor as RetainedCursor, RetainedMessages, RetainedQuota, RetainedQuotaExceeded, WalkStatus,
-};
-pub(crate) use settlement::{
-    DeliveryTicket, FanOutTracker, QueueOutcome, QueueOutcomes, Recipient, Settlement,
-    SettlementStatus,
-};
+pub(crate) use retained::{RetainedMessages, RetainedQuota, RetainedQuotaExceeded};
 use shared::{Dispatch, SharedSubscriptions};
-pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
+pub(crate) use shared::{ShareGroup, ShareSettings, StoredQueues};
 pub(crate) use trie::Trie;
-pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
+use super::session::message::Message;
+pub(crate) use super::session::replay::Cursor as RetainedCursor;
+use super::session::stored_key::StoredKey;
+use super::settlement::FanOutTracker;
+use super::waiting_sinks::WaitingSinks;
 use crate::broker::session::{
-    BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
+    BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, SessionRouter,
+    Subscription, WakeList,
 };
-use crate::broker::store::keys::StoredKey;
-use crate::codec::{
-    QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter, TopicName,
-};
+use crate::codec::{SubscriptionIds, TopicFilter, TopicName};
 
 /// Prefix of a shared subscription's filter.
 const SHARE_PREFIX: &[u8] = b"$share/";
@@ -53,23 +44,6 @@ const SHARE_PREFIX: &[u8] = b"$share/";
 const MAX_SUBSCRIPTION_IDS: usize = 128;
 /// Maximum number of copies of one message for one session. The last serves all further matches.
 const MAX_COPIES_PER_SESSION: usize = 128;
-
-/// One session's subscription to one filter.
-#[derive(Debug, Clone)]
-pub(crate) struct Subscription {
-    pub(crate) session: Arc<Session>,
-    pub(crate) options: SubscribeOptions,
-    pub(crate) id: Option<SubscriptionId>,
-    /// Copies must be checked against the session's ACL rule.
-    pub(crate) filtered: bool,
-}
-
-impl Subscription {
-    /// Returns whether its copies of QoS 1 and 2 messages are persisted.
-    fn is_durable(&self) -> bool {
-        self.options.max_qos != QoS::AtMostOnce && self.session.persister().is_durable()
-    }
-}
 
 /// Subscriptions and retained messages of one listener group.
 #[derive(Debug)]
@@ -135,6 +109,16 @@ pub(crate) struct FanOutResult {
     pub(crate) congested: bool,
     /// Commits when all copies are persisted.
     pub(crate) commit: JournalToken,
+}
+
+impl SessionRouter for Router {
+    fn notify_sinks(&self) {
+        self.waiting_sinks.notify();
+    }
+
+    fn remove_subscriptions(&self, session: &Session, filters: &mut dyn Iterator<Item = &[u8]>) {
+        self.unsubscribe(session, filters);
+    }
 }
 
 impl Router {
@@ -460,7 +444,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
 pub(crate) fn test_message(topic: &str) -> Arc<Message> {
     use crate::codec::{Publish, TopicName};
     let publish = Publish {
-        qos: QoS::AtLeastOnce,
+        qos: crate::codec::QoS::AtLeastOnce,
         topic: TopicName::parse(topic).unwrap(),
         ..Publish::default()
     };

@@ -12,9 +12,15 @@ mod deadlines;
 mod eviction;
 mod inbound_qos2;
 mod journal;
+mod journal_token;
 mod key;
+pub(crate) mod message;
 mod queue;
+mod queue_reservation;
+pub(crate) mod replay;
+mod shares;
 mod slots;
+pub(crate) mod stored_key;
 mod subscriptions;
 mod table;
 mod takeover;
@@ -31,38 +37,47 @@ use tokio::time::Instant;
 use weida_engine::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
-pub(crate) use budget::{
-    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, QueueReservation, Reservation,
+pub(crate) use budget::{FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation};
+pub(crate) use connection_handle::{
+    ConnectionHandle, ConnectionInfo, DisconnectRequest, WillPublisher,
 };
-pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
-pub(crate) use copy::{InFlightCopy, MessageCopy};
+pub(crate) use copy::{CopyKey, InFlightCopy, MessageCopy, SharedQueue};
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
-    AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
-    RetainedChange, SessionRecord, StoreHealth,
+    AtomicBatch, CommitWaiter, ContentRef, Journal, NoopJournal, Persister, RetainedChange,
+    SessionRecord, StoreHealth,
 };
 pub(crate) use key::TableKey;
 pub(crate) use queue::{
     BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
 };
 pub(crate) use slots::{SessionSlot, SessionSlots};
-pub(crate) use subscriptions::Subscriptions;
+pub(crate) use subscriptions::{Subscription, Subscriptions};
 pub(crate) use table::SessionTable;
 pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSettings};
 pub(crate) use wake_list::WakeList;
-pub(crate) use will::{
-    DisconnectPolicy, NEVER_EXPIRES, PendingWill, WillPublisher, will_to_publish,
-};
+pub(crate) use will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 
 use self::deadlines::Deadlines;
+pub(crate) use self::journal_token::JournalToken;
 use self::queue::PushResult;
+pub(crate) use self::queue_reservation::QueueReservation;
+use self::replay::RetainedReplays;
+pub(crate) use self::shares::{Memberships, return_to_groups};
+use self::stored_key::StoredKey;
+use super::settlement::{FanOutTracker, Recipient};
 use crate::broker::acl::Permissions;
 use crate::broker::auth::ClientLogin;
-use crate::broker::router::{
-    FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
-};
-use crate::broker::store::keys::StoredKey;
 use crate::codec::{TopicName, Will};
+
+/// The router that delivers to a session, as the session sees it.
+pub(crate) trait SessionRouter: Send + Sync {
+    /// Wakes the routes that wait for a session with room.
+    fn notify_sinks(&self);
+
+    /// Removes the subscriptions of a session that has ended.
+    fn remove_subscriptions(&self, session: &Session, filters: &mut dyn Iterator<Item = &[u8]>);
+}
 
 /// An MQTT session.
 #[derive(Debug)]
@@ -72,7 +87,7 @@ pub(crate) struct Session {
     /// Its principal is the [owner](crate::broker::auth::session_owner).
     table_key: TableKey,
     /// Weak, because the router's subscriptions own the session.
-    router: Weak<Router>,
+    router: Option<Weak<dyn SessionRouter>>,
     deadlines: Arc<Deadlines>,
     persister: Persister,
     outbound: Mutex<OutboundQueue>,
@@ -110,7 +125,7 @@ impl Session {
     fn new(
         table_key: TableKey,
         outbound: OutboundQueue,
-        router: Weak<Router>,
+        router: Option<Weak<dyn SessionRouter>>,
         deadlines: Arc<Deadlines>,
         persister: Persister,
         budget: Arc<MemoryBudget>,
@@ -146,7 +161,7 @@ impl Session {
         Arc::new(Self::new(
             TableKey::for_test(id),
             outbound,
-            Weak::new(),
+            None,
             Arc::default(),
             Persister::default(),
             MemoryBudget::new(1 << 30),
@@ -292,8 +307,8 @@ impl Session {
 
     /// Notifies waiting routes that this session can accept messages again.
     pub(crate) fn notify_routes(&self) {
-        if let Some(router) = self.router.upgrade() {
-            router.waiting_sinks().notify();
+        if let Some(router) = self.router.as_ref().and_then(Weak::upgrade) {
+            router.notify_sinks();
         }
     }
 
@@ -359,10 +374,10 @@ impl Session {
     /// The next session with this key uses the same rows, so this must run before the key is freed.
     fn end(&self) -> JournalToken {
         let filters: Vec<_> = self.subscriptions().drain().collect();
-        if let Some(router) = self.router.upgrade()
+        if let Some(router) = self.router.as_ref().and_then(Weak::upgrade)
             && !filters.is_empty()
         {
-            router.unsubscribe(self, filters.iter().map(|filter| &**filter));
+            router.remove_subscriptions(self, &mut filters.iter().map(|filter| &**filter));
         }
         for filter in &filters {
             self.persister.delete_subscription(filter);

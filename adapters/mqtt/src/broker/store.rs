@@ -27,6 +27,6 @@ mod writer;
 pub(crate) use batch::BodyRefCounts;
 pub(crate) use brokers::{BrokerRows, StoredBroker};
 pub(crate) use lease::{StoreLease, lease_broker, lease_listeners};
-pub(crate) use load::{LoadedState, StoredRetained, StoredSession, group_hash};
+pub(crate) use load::{LoadedState, OwnerlessQueues, StoredRetained, StoredSession, group_hash};
 pub(crate) use logins::identity;
 pub(crate) use writer::StoreWriter;

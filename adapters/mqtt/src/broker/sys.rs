@@ -12,7 +12,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
+use super::session::message::Message;
+use crate::broker::router::{PublishContext, RetainedQuotaExceeded, Router};
 use crate::codec::{Publish, TopicName};
 use crate::metrics::ListenerMetrics;
 

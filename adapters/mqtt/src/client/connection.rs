@@ -23,9 +23,9 @@ use tracing::{info, warn};
 
 use self::backlog::BacklogWatch;
 use self::retirement::RetirementWatch;
-pub(super) use self::retirement::SessionRetirement;
 use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
+use super::handshake::AcceptedConnection;
 use super::reload::Updates;
 use super::session::ClientSession;
 use super::subscriptions::{BrokerSubscriber, SubscriberOptions};
@@ -48,16 +48,6 @@ const MAX_CONTROL_BYTES: usize = 64 << 10;
 const ROUNDS_PER_POLL: usize = 8;
 /// A session has no backlog if the broker answers a ping, but has sent no message for this long.
 const DRAINED_AFTER: Duration = Duration::from_secs(10);
-
-/// A connection that the broker has accepted with CONNACK.
-pub(super) struct AcceptedConnection<S> {
-    pub(super) stream: S,
-    /// May hold bytes that followed CONNACK.
-    pub(super) read: ReadBuffer,
-    pub(super) connection: ClientConnection,
-    pub(super) granted: NegotiatedParams,
-    pub(super) dialect: Dialect,
-}
 
 /// Driver of an established broker connection.
 pub(super) struct BrokerDriver<'a, S> {

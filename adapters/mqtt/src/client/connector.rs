@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,14 +12,16 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, warn};
 use weida_engine::adapter::ComponentError;
-use weida_engine::{ComponentContext, TaskScope};
+use weida_engine::{ComponentContext, RouteId, TaskScope};
 
 use super::assignment::{MAX_ADDED_SESSIONS, SessionAssignment};
 use super::dial::{Dial, Tcp};
-use super::reconnect::{BrokerConnection, ConnectionSetup};
-use super::reload::{Update, Updates};
-use super::trial::FirstSession;
-use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
+use super::reconnect::BrokerConnection;
+use super::reload::{ClientSessions, ConnectionSetup, Update, Updates};
+use crate::broker::store::{
+    BodyRefCounts, BrokerRows, StoreLease, StoreWriter, StoredBroker, lease_broker,
+};
+use crate::codec::TopicFilter;
 use crate::config::client::ClientConfig;
 use crate::error::RunError;
 use crate::metrics::client::BrokerMetrics;
@@ -40,16 +43,6 @@ pub struct MqttClient {
     pub(super) client_id: Option<String>,
     pub(super) writer: Option<Arc<StoreWriter>>,
     pub(super) metrics: Arc<BrokerMetrics>,
-}
-
-/// The sessions of the active configuration.
-pub(super) struct ClientSessions {
-    pub(super) assignment: SessionAssignment,
-    /// Pending configuration updates, one queue per session.
-    pub(super) updates: Vec<Arc<Updates>>,
-    pub(super) config: ClientConfig,
-    pub(super) cx: ComponentContext,
-    pub(super) first: watch::Sender<FirstSession>,
 }
 
 /// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
@@ -267,5 +260,102 @@ fn adopt_unused_sessions<D: Dial>(
             );
         }
         connection.session.adopt(old_session);
+    }
+}
+
+impl MqttClient {
+    /// Prepares the next configuration, and returns the function that applies it by reconnecting.
+    ///
+    /// The `unchanged` routes keep their handles. All others take theirs from `cx`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change needs a restart, or if `cx` lacks a route.
+    pub fn prepare(
+        &self,
+        config: &ClientConfig,
+        cx: &ComponentContext,
+        unchanged: &[RouteId],
+    ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
+        let broker = &config.broker;
+        let mqtt = config.broker.mqtt();
+        let needs_restart = |key: &str, reason| {
+            Err(ComponentError::needs_restart(
+                format!("broker.{}{key}", broker.name),
+                reason,
+            ))
+        };
+        let mut assignment = self.sessions.lock().assignment.clone();
+        if mqtt.connections.get() != 1 || assignment.configured != 1 {
+            let reason = "its routes are distributed over several `mqtt.connections`";
+            return needs_restart("", reason);
+        }
+        if mqtt.client_id != self.client_id {
+            return needs_restart(".mqtt.client_id", "it identifies the session at the broker");
+        }
+        let running = assignment.client_ids.len();
+        let mut updates =
+            Update::for_sessions(&mut assignment, config, cx, &self.metrics, unchanged)?;
+        let added = updates.split_off(running).into_iter();
+        let added: Vec<_> = (added.zip(&assignment.client_ids[running..]))
+            .map(|(update, client_id)| ConnectionSetup {
+                rows: (self.writer.as_ref())
+                    .map(|writer| BrokerRows::new(writer, &broker.name, client_id.as_str())),
+                client_id: client_id.clone(),
+                update,
+                updates: Arc::default(),
+                sessions: Arc::clone(&self.sessions),
+                metrics: Arc::clone(&self.metrics),
+                drain: config.drain_timeout,
+            })
+            .collect();
+        let sessions = Arc::clone(&self.sessions);
+        let starter = self.starter.clone();
+        let config = config.clone();
+        let cx = cx.clone();
+        Ok(move || {
+            let mut sessions = sessions.lock();
+            sessions.assignment = assignment;
+            sessions.config = config;
+            sessions.cx = cx;
+            sessions.record_backlogs();
+            sessions.send(updates);
+            for setup in added {
+                sessions.updates.push(Arc::clone(&setup.updates));
+                // The channel has room for all sessions, so this fails only after a shutdown.
+                drop(starter.try_send(setup));
+            }
+        })
+    }
+
+    /// Makes the coming shutdown end the shared subscriptions that none of `next_routes` has. The
+    /// broker would otherwise keep giving a share of the messages to a session that nobody reads.
+    ///
+    /// A route that stays keeps its subscriptions, because its broker may only have been renamed.
+    pub fn leave_shared_subscriptions(&self, next_routes: &[RouteId]) {
+        let sessions = self.sessions.lock();
+        let sources = &sessions.config.sources;
+        let is_kept = |filter: &TopicFilter| {
+            let mut readers = sources
+                .iter()
+                .filter(|source| source.filters.contains(filter));
+            readers.any(|source| next_routes.contains(&source.route.id))
+        };
+        let filters = sources.iter().flat_map(|source| &source.filters);
+        let filters: Vec<_> = filters
+            .filter(|filter| filter.is_shared() && !is_kept(filter))
+            .cloned()
+            .collect();
+        for updates in &sessions.updates {
+            updates.filters_to_leave.lock().clone_from(&filters);
+        }
+    }
+
+    /// Makes the coming shutdown delete the messages in flight from the store, because their routes
+    /// now deliver them to another broker.
+    pub fn abandon_in_flight(&self) {
+        for updates in &self.sessions.lock().updates {
+            updates.is_abandoned.store(true, Ordering::Release);
+        }
     }
 }

@@ -8,7 +8,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::close_reason::{CloseReason, describe};
-use super::connection::AcceptedConnection;
 use super::dialect::Dialect;
 use crate::broker::io::ReadBuffer;
 use crate::codec::{
@@ -16,7 +15,9 @@ use crate::codec::{
     Version, Violation, Will, WillProperties,
 };
 use crate::config::client::Broker;
-use crate::state::{ClientConnection, ClientLimits, HeartbeatAction, ServerEvent};
+use crate::state::{
+    ClientConnection, ClientLimits, HeartbeatAction, NegotiatedParams, ServerEvent,
+};
 use weida_net::DisconnectKind;
 
 /// Maximum number of topic aliases in messages to the broker.
@@ -197,4 +198,14 @@ fn connack_error(connack: Connack) -> CloseReason {
         server_reference: connack.properties.server_reference,
         ..CloseReason::new(kind, description)
     }
+}
+
+/// A connection that the broker has accepted with CONNACK.
+pub(super) struct AcceptedConnection<S> {
+    pub(super) stream: S,
+    /// May hold bytes that followed CONNACK.
+    pub(super) read: ReadBuffer,
+    pub(super) connection: ClientConnection,
+    pub(super) granted: NegotiatedParams,
+    pub(super) dialect: Dialect,
 }

@@ -19,19 +19,18 @@ use weida_net::{
 };
 
 use super::close_reason::CloseReason;
-use super::connection::{AcceptedConnection, BrokerDriver, SessionRetirement};
-use super::connector::ClientSessions;
+use super::connection::BrokerDriver;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
-use super::handshake::{connect_packet, handshake};
-use super::reload::{Update, Updates};
+use super::handshake::{AcceptedConnection, connect_packet, handshake};
+use super::reload::{ClientSessions, ConnectionSetup, Updates};
+use super::retirement::SessionRetirement;
 use super::session::ClientSession;
 use super::trial::{FirstSession, Trial, TrialResult, TrialState};
 use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
 use crate::config::client::URLS;
-use crate::metrics::client::BrokerMetrics;
 
 /// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
 /// several connections to identify a poison message, and its other messages wait meanwhile.
@@ -63,17 +62,6 @@ pub(super) struct BrokerConnection<D> {
     pub(super) history: ConnectionHistory,
     pub(super) updates: Arc<Updates>,
     sessions: Arc<Mutex<ClientSessions>>,
-}
-
-/// The parts from which a [`BrokerConnection`] is built.
-pub(super) struct ConnectionSetup {
-    pub(super) client_id: ClientId,
-    pub(super) update: Update,
-    pub(super) updates: Arc<Updates>,
-    pub(super) sessions: Arc<Mutex<ClientSessions>>,
-    pub(super) rows: Option<BrokerRows>,
-    pub(super) metrics: Arc<BrokerMetrics>,
-    pub(super) drain: Duration,
 }
 
 /// State collected from earlier connection attempts.

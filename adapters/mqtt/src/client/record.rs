@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::broker::router::Message;
+use crate::broker::session::message::Message;
 use crate::broker::session::{JournalToken, MessageCopy, Persister};
 use crate::codec::{Publish, QoS};
 use crate::routes::client::PendingDelivery;

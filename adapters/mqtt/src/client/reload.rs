@@ -4,18 +4,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::ComponentError;
 use weida_engine::adapter::source_state::{SourceState, SourceStates, StateRecorder};
 use weida_engine::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
 use super::assignment::SessionAssignment;
-use super::connector::{ClientSessions, MqttClient};
-use super::reconnect::ConnectionSetup;
 use super::subscriptions::Subscriptions;
+use super::trial::FirstSession;
 use crate::broker::store::BrokerRows;
 use crate::codec::{ClientId, TopicFilter};
 use crate::config::client::{Broker, BrokerSource, ClientConfig};
@@ -149,7 +149,7 @@ impl Handover {
 pub(super) struct Updates {
     queue: Mutex<VecDeque<Update>>,
     added: Notify,
-    is_abandoned: AtomicBool,
+    pub(super) is_abandoned: AtomicBool,
     /// See [`MqttClient::leave_shared_subscriptions`].
     pub(super) filters_to_leave: Mutex<Vec<TopicFilter>>,
 }
@@ -191,7 +191,7 @@ impl ClientSessions {
         }
     }
 
-    fn send(&self, updates: Vec<Update>) {
+    pub(super) fn send(&self, updates: Vec<Update>) {
         for (queue, update) in self.updates.iter().zip(updates) {
             queue.queue.lock().push_back(update);
             queue.added.notify_one();
@@ -216,99 +216,23 @@ impl ClientSessions {
     }
 }
 
-impl MqttClient {
-    /// Prepares the next configuration, and returns the function that applies it by reconnecting.
-    ///
-    /// The `unchanged` routes keep their handles. All others take theirs from `cx`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the change needs a restart, or if `cx` lacks a route.
-    pub fn prepare(
-        &self,
-        config: &ClientConfig,
-        cx: &ComponentContext,
-        unchanged: &[RouteId],
-    ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
-        let broker = &config.broker;
-        let mqtt = config.broker.mqtt();
-        let needs_restart = |key: &str, reason| {
-            Err(ComponentError::needs_restart(
-                format!("broker.{}{key}", broker.name),
-                reason,
-            ))
-        };
-        let mut assignment = self.sessions.lock().assignment.clone();
-        if mqtt.connections.get() != 1 || assignment.configured != 1 {
-            let reason = "its routes are distributed over several `mqtt.connections`";
-            return needs_restart("", reason);
-        }
-        if mqtt.client_id != self.client_id {
-            return needs_restart(".mqtt.client_id", "it identifies the session at the broker");
-        }
-        let running = assignment.client_ids.len();
-        let mut updates =
-            Update::for_sessions(&mut assignment, config, cx, &self.metrics, unchanged)?;
-        let added = updates.split_off(running).into_iter();
-        let added: Vec<_> = (added.zip(&assignment.client_ids[running..]))
-            .map(|(update, client_id)| ConnectionSetup {
-                rows: (self.writer.as_ref())
-                    .map(|writer| BrokerRows::new(writer, &broker.name, client_id.as_str())),
-                client_id: client_id.clone(),
-                update,
-                updates: Arc::default(),
-                sessions: Arc::clone(&self.sessions),
-                metrics: Arc::clone(&self.metrics),
-                drain: config.drain_timeout,
-            })
-            .collect();
-        let sessions = Arc::clone(&self.sessions);
-        let starter = self.starter.clone();
-        let config = config.clone();
-        let cx = cx.clone();
-        Ok(move || {
-            let mut sessions = sessions.lock();
-            sessions.assignment = assignment;
-            sessions.config = config;
-            sessions.cx = cx;
-            sessions.record_backlogs();
-            sessions.send(updates);
-            for setup in added {
-                sessions.updates.push(Arc::clone(&setup.updates));
-                // The channel has room for all sessions, so this fails only after a shutdown.
-                drop(starter.try_send(setup));
-            }
-        })
-    }
+/// The sessions of the active configuration.
+pub(super) struct ClientSessions {
+    pub(super) assignment: SessionAssignment,
+    /// Pending configuration updates, one queue per session.
+    pub(super) updates: Vec<Arc<Updates>>,
+    pub(super) config: ClientConfig,
+    pub(super) cx: ComponentContext,
+    pub(super) first: watch::Sender<FirstSession>,
+}
 
-    /// Makes the coming shutdown end the shared subscriptions that none of `next_routes` has. The
-    /// broker would otherwise keep giving a share of the messages to a session that nobody reads.
-    ///
-    /// A route that stays keeps its subscriptions, because its broker may only have been renamed.
-    pub fn leave_shared_subscriptions(&self, next_routes: &[RouteId]) {
-        let sessions = self.sessions.lock();
-        let sources = &sessions.config.sources;
-        let is_kept = |filter: &TopicFilter| {
-            let mut readers = sources
-                .iter()
-                .filter(|source| source.filters.contains(filter));
-            readers.any(|source| next_routes.contains(&source.route.id))
-        };
-        let filters = sources.iter().flat_map(|source| &source.filters);
-        let filters: Vec<_> = filters
-            .filter(|filter| filter.is_shared() && !is_kept(filter))
-            .cloned()
-            .collect();
-        for updates in &sessions.updates {
-            updates.filters_to_leave.lock().clone_from(&filters);
-        }
-    }
-
-    /// Makes the coming shutdown delete the messages in flight from the store, because their routes
-    /// now deliver them to another broker.
-    pub fn abandon_in_flight(&self) {
-        for updates in &self.sessions.lock().updates {
-            updates.is_abandoned.store(true, Ordering::Release);
-        }
-    }
+/// The parts from which a [`BrokerConnection`] is built.
+pub(super) struct ConnectionSetup {
+    pub(super) client_id: ClientId,
+    pub(super) update: Update,
+    pub(super) updates: Arc<Updates>,
+    pub(super) sessions: Arc<Mutex<ClientSessions>>,
+    pub(super) rows: Option<BrokerRows>,
+    pub(super) metrics: Arc<BrokerMetrics>,
+    pub(super) drain: Duration,
 }

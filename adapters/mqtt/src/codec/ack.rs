@@ -5,9 +5,9 @@
 //!                          ^ 0x00 when left out   ^ none when left out
 //! ```
 
-use super::encoder::{ByteSink, OptionalProperties};
 use super::properties::{self, PropertyLocation};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, OptionalProperties};
 use super::{PacketId, PacketType, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
 /// The body of a PUBACK, PUBREC, PUBREL or PUBCOMP packet.

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::ack::read_reason;
-use super::encoder::{ByteSink, EncodeError, OptionalProperties, check_field};
 use super::properties::{self, PropertyLocation};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, EncodeError, OptionalProperties, check_field};
 use super::{PacketType, PropertyId, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
 /// An AUTH packet: one step of the authentication method named in CONNECT.

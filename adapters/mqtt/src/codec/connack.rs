@@ -9,9 +9,9 @@ use std::num::{NonZeroU16, NonZeroU32};
 use bytes::Bytes;
 
 use super::ack::read_reason;
-use super::encoder::{ByteSink, EncodeError, OptionalProperties, check_field};
 use super::properties::{self, PropertyLocation, read_bool};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, EncodeError, OptionalProperties, check_field};
 use super::{
     ClientId, PacketType, PropertyId, QoS, ReasonCode, UserProperties, Utf8Bytes, Version,
     Violation,

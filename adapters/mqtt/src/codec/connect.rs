@@ -13,9 +13,9 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::Bytes;
 
-use super::encoder::{ByteSink, EncodeError, check_field};
 use super::properties::{self, PropertyLocation, read_bool};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, EncodeError, check_field};
 use super::{
     ClientId, MessageProperties, PacketType, Password, PropertyId, QoS, Role, TopicName, UserName,
     UserProperties, Utf8Bytes, Version, Violation,

@@ -5,9 +5,9 @@
 //! ```
 
 use super::ack::read_reason;
-use super::encoder::{ByteSink, OptionalProperties, count_bytes};
 use super::properties::{self, PropertyLocation};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, OptionalProperties, count_bytes};
 use super::{PacketType, PropertyId, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
 
 /// A DISCONNECT packet.

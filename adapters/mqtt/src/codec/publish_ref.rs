@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use bytes::Bytes;
 
-use super::encoder::{ByteSink, EncodeError, check_field, count_bytes};
+use super::writer::{ByteSink, EncodeError, check_field, count_bytes};
 use super::{
     BoxedProperties, PacketId, PropertyId, Publish, QoS, SubscriptionIds, TopicName, Version,
     varint,

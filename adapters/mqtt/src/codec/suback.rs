@@ -1,8 +1,8 @@
 //! SUBACK: one code per filter, in order. [MQTT5 3.9] [MQTT311 3.9]
 
 use super::ack::AckProperties;
-use super::encoder::{ByteSink, OptionalProperties};
 use super::reader::{DecodeContext, Reader};
+use super::writer::{ByteSink, OptionalProperties};
 use super::{PacketId, PacketType, ReasonCode, Version, Violation};
 
 /// A SUBACK packet.

@@ -7,9 +7,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::encoder::ByteSink;
 use super::properties::{self, PropertyLocation, split_text};
 use super::reader::{DecodeContext, Reader};
+use super::writer::ByteSink;
 use super::{
     InvalidFilter, PacketId, PacketType, PropertyId, QoS, SubscriptionId, TopicFilter,
     UserProperties, Utf8Bytes, Version, Violation,

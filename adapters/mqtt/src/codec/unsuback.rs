@@ -2,9 +2,9 @@
 //! [MQTT311 3.11]
 
 use super::ack::AckProperties;
-use super::encoder::{ByteSink, OptionalProperties};
 use super::reader::{DecodeContext, Reader};
 use super::suback::decode_codes;
+use super::writer::{ByteSink, OptionalProperties};
 use super::{PacketId, PacketType, ReasonCode, Version, Violation};
 
 /// An UNSUBACK packet.

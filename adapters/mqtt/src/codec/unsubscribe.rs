@@ -6,9 +6,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::encoder::ByteSink;
 use super::properties::{self, PropertyLocation, split_text};
 use super::reader::{DecodeContext, Reader};
+use super::writer::ByteSink;
 use super::{
     InvalidFilter, PacketId, PacketType, PropertyId, TopicFilter, UserProperties, Utf8Bytes,
     Version, Violation,

@@ -2,9 +2,7 @@
 //! [MQTT5 1.5.5]
 
 use super::Violation;
-
-/// The largest value of a Variable Byte Integer.
-pub const MAX_VARINT: u32 = 268_435_455;
+use super::protocol::MAX_VARINT;
 
 /// Reads an integer from the front of `bytes`, and returns it with its encoded size.
 ///

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use weida_engine::access::acl::fill_variables;
 use weida_engine::adapter::import::{ImportError, Note, Origin, Table, read_text};
 
-use super::routes::intersection;
+use super::filters::intersection;
 use crate::codec::TopicFilter;
 
 /// The only topics under `$SYS` that Mosquitto lets a client publish to.

@@ -6,6 +6,7 @@
 use weida_engine::adapter::import::{Conversion, Table};
 
 use super::bridges::{Bridge, BridgeTopic};
+use super::filters::intersection;
 use super::listeners::Group;
 
 /// The source or destination of routes.
@@ -196,27 +197,6 @@ fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion)
         table.set("cross_tenant", true);
     }
     out.tables.push(("[[route]]", table));
-}
-
-/// Returns the filter for the topics that match both filters, if there are any.
-pub(super) fn intersection(one: &str, other: &str) -> Option<String> {
-    if one.starts_with('$') != other.starts_with('$') {
-        return None;
-    }
-    let mut one = one.split('/');
-    let mut other = other.split('/');
-    let mut levels = Vec::new();
-    loop {
-        match (one.next(), other.next()) {
-            (Some("#"), level) => break levels.extend(level.into_iter().chain(other)),
-            (level, Some("#")) => break levels.extend(level.into_iter().chain(one)),
-            (Some("+"), Some(level)) | (Some(level), Some("+")) => levels.push(level),
-            (Some(left), Some(right)) if left == right => levels.push(left),
-            (None, None) => break,
-            _ => return None,
-        }
-    }
-    Some(levels.join("/"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_res
 use weida_engine::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
 
 use super::topic::{ERROR, PEER, RESERVED_PREFIX, VIA, is_gateway_only};
-use crate::broker::router::seconds_left;
+use crate::broker::session::message::seconds_left;
 use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
 
 const PAYLOAD_FORMAT: &str = "mqtt.pfi";

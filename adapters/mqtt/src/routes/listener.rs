@@ -8,7 +8,6 @@
 //! | `resend` | sends a listener's retained messages through a route again |
 //! | `settle` | conversion of a route's acknowledgement to a reason code |
 
-mod events;
 mod resend;
 mod settle;
 mod sink;

@@ -24,6 +24,7 @@ use crate::broker::io::{
 use crate::broker::replies::PendingReplies;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
+use crate::broker::store::OwnerlessQueues;
 use crate::broker::sys::SysTopics;
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
@@ -41,6 +42,7 @@ const RELOAD_CHANNEL_CAPACITY: usize = 8;
 pub(super) struct ServerState {
     gateway: GatewayId,
     pub(super) sessions: Arc<SessionTable>,
+    ownerless: OwnerlessQueues,
     pub(super) tenants: Tenants,
     /// Whether there is a store.
     durable: bool,
@@ -117,6 +119,7 @@ impl ServerState {
         let server = Self {
             gateway: cx.process.gateway_id,
             sessions: Arc::new(sessions),
+            ownerless: Arc::default(),
             tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
             groups: Mutex::default(),
@@ -222,6 +225,7 @@ impl ServerState {
                 scope,
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
+                ownerless: Arc::clone(&self.ownerless),
                 tenant,
                 admission: previous.map_or_else(
                     || Admission::new(&config.limits),

@@ -329,7 +329,7 @@ impl Connection {
             {
                 let peer = *peer;
                 self.phase = Phase::Authenticating(peer);
-                peer.check_auth_method(auth)
+                peer.check_auth_method(auth).map(Event::Auth)
             }
             (Phase::Challenged(_), Packet::Disconnect(disconnect)) => {
                 self.phase = Phase::Closing;

@@ -3,8 +3,8 @@
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
+use super::ZeroKeepAlive;
 use super::keepalive::negotiate;
-use super::{Event, ZeroKeepAlive};
 use crate::codec::{
     Auth, Connack, ConnackProperties, Connect, Publish, QoS, ReasonCode, Subscription, TopicName,
     Utf8Bytes, Version, Violation,
@@ -237,10 +237,10 @@ impl ClientParams {
     }
 
     /// Accepts an AUTH only if it names the connection's method. [MQTT-4.12.0-5] [MQTT-4.12.1-1]
-    pub(super) fn check_auth_method(&self, auth: Auth) -> Result<Event, Violation> {
+    pub(super) fn check_auth_method(&self, auth: Auth) -> Result<Auth, Violation> {
         let named = auth.properties.method.as_ref().map(Utf8Bytes::as_str);
         if self.auth_method.is_some() && named == self.auth_method {
-            Ok(Event::Auth(auth))
+            Ok(auth)
         } else {
             Err(Violation::UnexpectedAuth)
         }

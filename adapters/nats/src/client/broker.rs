@@ -1,5 +1,6 @@
 //! State shared by all connections to one broker.
 
+use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig};
 use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
 
-use super::handler::Connect;
 use super::login::Login;
+use super::server_details::ServerDetails;
 use crate::config::{BrokerOptions, NatsOptions, URLS};
 use crate::metrics::BrokerMetrics;
 
@@ -65,4 +66,17 @@ impl Broker {
         }
         Ok(connection)
     }
+}
+
+/// A kind of connection to a server.
+pub(crate) trait Connect: Send + Sized {
+    /// Connects to one address and logs in.
+    fn open(
+        broker: &Broker,
+        url: &BrokerUrl,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> impl Future<Output = Result<Self, Disconnect>> + Send;
+
+    /// Returns the information from the server's `INFO`.
+    fn server_info(&self) -> &ServerDetails;
 }

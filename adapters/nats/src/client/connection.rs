@@ -20,8 +20,9 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use weida_net::{Disconnect, DisconnectKind, Stream};
 
 use super::Broker;
-use super::library::{RequestError, ServerDetails};
+use super::library::RequestError;
 use super::notice::ServerNotice;
+use super::server_details::ServerDetails;
 use crate::client::reason;
 use crate::codec::{ClientOp, ControlOp, MessageRef, PublishRef, QueueGroup, Subject, Violation};
 use crate::metrics::BrokerMetrics;

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, keep_connected};
 
-use super::broker::Broker;
-use super::handler::{Connect, ConnectionContext, ConnectionHandler};
+use super::broker::{Broker, Connect};
+use super::handler::{ConnectionContext, ConnectionHandler};
 use crate::metrics::BrokerMetrics;
 
 /// A connection that lasted this long is replaced without delay.

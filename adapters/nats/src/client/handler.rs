@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{ConnectionState, Untrusted};
-use weida_net::{BrokerUrl, Disconnect};
+use weida_net::Disconnect;
 
-use super::Broker;
+use super::broker::Connect;
 use super::connection::{Connection, Event};
-use super::library::{ClientHandle, ConnectionEvent, LibraryConnection, ServerDetails};
+use super::library::{ClientHandle, ConnectionEvent, LibraryConnection};
 use super::notice::ServerNotice;
 use crate::client::reason;
 use crate::codec::MessageRef;
@@ -25,19 +25,6 @@ const ERROR_LAG: Duration = Duration::from_millis(5);
 /// Without an inbox there is no round trip. Operations count as accepted if no error arrives within
 /// this time.
 const NO_ERROR_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// A kind of connection to a server.
-pub(crate) trait Connect: Send + Sized {
-    /// Connects to one address and logs in.
-    fn open(
-        broker: &Broker,
-        url: &BrokerUrl,
-        metrics: &Arc<BrokerMetrics>,
-    ) -> impl Future<Output = Result<Self, Disconnect>> + Send;
-
-    /// Returns the information from the server's `INFO`.
-    fn server_info(&self) -> &ServerDetails;
-}
 
 /// A source or sink that serves a route over successive connections.
 pub(crate) trait ConnectionHandler: Send + 'static {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{
-    ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerError, ServerInfo, Subscriber,
+    ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerError, Subscriber,
 };
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
@@ -38,9 +38,10 @@ pub(crate) use self::handle::{ClientHandle, OutgoingMessage, RequestError};
 pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
 
 use super::Broker;
-use super::handler::Connect;
+use super::broker::Connect;
 use super::login::{Login, warn_if_expiring};
 use super::notice::ServerNotice;
+use super::server_details::ServerDetails;
 use crate::client::reason;
 use crate::metrics::BrokerMetrics;
 
@@ -58,35 +59,6 @@ pub(crate) struct LibraryConnection {
     pub(crate) client: ClientHandle,
     pub(crate) events: EventReceiver,
     pub(crate) server_info: ServerDetails,
-}
-
-/// The server's `INFO`, for checks and logs. It is not authenticated.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ServerDetails {
-    pub(crate) version: Box<str>,
-    pub(crate) max_payload: usize,
-    /// The other servers of its cluster.
-    pub(crate) cluster_urls: Vec<String>,
-    /// Whether we may subscribe to our inbox.
-    pub(crate) has_inbox: bool,
-}
-
-impl ServerDetails {
-    pub(super) fn new(info: ServerInfo) -> Self {
-        Self {
-            version: info.version.into(),
-            max_payload: info.max_payload,
-            cluster_urls: info.connect_urls,
-            has_inbox: true,
-        }
-    }
-
-    /// Returns whether the server has at least this version.
-    pub(crate) fn is_at_least(&self, major: u32, minor: u32) -> bool {
-        let mut parts = self.version.split('.').map(|part| part.parse().ok());
-        let mut next = || parts.next().flatten().unwrap_or(0);
-        (next(), next()) >= (major, minor)
-    }
 }
 
 impl Connect for LibraryConnection {
@@ -328,6 +300,8 @@ impl EventReceiver {
 
 #[cfg(test)]
 mod tests {
+    use async_nats::ServerInfo;
+
     use super::*;
 
     fn details(version: &str) -> ServerDetails {

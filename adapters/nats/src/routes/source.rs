@@ -8,6 +8,7 @@
 //! | `consume` | reads a durable consumer, acknowledging after the route |
 //! | `watch` | reads the values of a bucket |
 
+mod advisory;
 mod consume;
 mod convert;
 mod fetcher;

@@ -24,7 +24,7 @@ use super::config::settings::{
     ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
 };
 use super::config::{Curve, Options, Sink, Source};
-use super::routes::topic::SYNTAXES;
+use super::framing::topic::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, RenewSecurity, Security, SocketOptions};
 

@@ -24,12 +24,12 @@ use weida_engine::{
 };
 
 use super::config::settings::{Side, SocketSettings};
+use super::framing::routing_id::{RoutingId, RoutingIdOwners};
 use super::listener::acl::Permissions;
-use super::listener::client::PeerClient;
+use super::listener::client::{PeerClient, PeerSession};
 use super::listener::gate::{PeerLogin, SocketGate};
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
-use super::routes::routing_id::{RoutingId, RoutingIdOwners};
-use super::routes::sink::output::{AddedOutputs, RouteOutput, RouteOutputs};
+use super::output::{AddedOutputs, RouteOutput, RouteOutputs};
 use super::{BATCH_MESSAGES, SocketPattern};
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
@@ -92,19 +92,6 @@ impl RouteHandles {
 
 /// A connected peer and, for a listener, its entry in the client registry.
 type PeerEntry = (Arc<PeerSession>, Option<ClientRegistration>);
-
-/// The session and permissions of one connection.
-#[derive(Debug)]
-pub(crate) struct PeerSession {
-    /// The session as shown in logs and the admin API.
-    pub(super) session: Arc<SessionRef>,
-    /// The routing ID that the peer announced.
-    pub(super) routing_id: Option<RoutingId>,
-    /// Cancelled when the connection ends.
-    pub(super) disconnected: CancellationToken,
-    pub(super) activity: Activity,
-    pub(super) login: Arc<PeerLogin>,
-}
 
 impl SocketContext {
     /// Creates the socket, neither bound nor connected.

@@ -9,19 +9,12 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use super::pipe::Control;
+use super::pipe::{Control, DirectWriter};
 use super::{PeerKey, SocketCore};
 use crate::zmtp::Frames;
 
 /// Maximum size of a message that is written directly.
 const MAX_DIRECT_WRITE_BYTES: usize = 16 * 1024;
-
-/// The write half of a connection, for non-blocking writes.
-pub(crate) trait DirectWriter: Debug + Send + Sync {
-    /// Writes as much as possible without blocking and returns the number of bytes. Returns 0 on an
-    /// error, which the driver then detects.
-    fn try_write(&self, bytes: &[u8]) -> usize;
-}
 
 /// A message and the connection to write it to.
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! The pipe: the send and receive queues of one peer, with their high-water marks.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt::Debug;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use bytes::Bytes;
 use smart_default::SmartDefault;
 use tokio::sync::Notify;
 
-use super::direct_write::DirectWriter;
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::options::SocketOptions;
@@ -460,4 +460,11 @@ impl Pipe {
         self.out_full = false;
         count
     }
+}
+
+/// The write half of a connection, for non-blocking writes.
+pub(crate) trait DirectWriter: Debug + Send + Sync {
+    /// Writes as much as possible without blocking and returns the number of bytes. Returns 0 on an
+    /// error, which the driver then detects.
+    fn try_write(&self, bytes: &[u8]) -> usize;
 }

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use smart_default::SmartDefault;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::engine::inproc::Binding;
-use crate::engine::{SharedSocket, deadline_after};
+use crate::engine::{EndpointPhase, SharedSocket, deadline_after};
 use crate::error::Error;
 use crate::zap::ZapHandler;
 
@@ -192,5 +191,18 @@ impl ContextInner {
 
     pub(crate) fn release_socket_slot(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The socket that is bound to an `inproc` name.
+#[derive(Debug, Clone)]
+pub(crate) struct Binding {
+    pub(super) shared: Weak<SharedSocket>,
+    pub(super) phase: watch::Receiver<EndpointPhase>,
+}
+
+impl Binding {
+    pub(super) fn is_live(&self) -> bool {
+        self.shared.strong_count() > 0 && matches!(*self.phase.borrow(), EndpointPhase::Open)
     }
 }

@@ -2,7 +2,7 @@
 //! them.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, NewPeer, OutboundStatus, PeerKey};
-use crate::engine::context::ContextInner;
+use crate::engine::context::{Binding, ContextInner};
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
@@ -24,19 +24,6 @@ use crate::zmtp::Violation;
 
 /// Delay before retrying when the bound socket cannot accept another peer.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The socket that is bound to an `inproc` name.
-#[derive(Debug, Clone)]
-pub(crate) struct Binding {
-    shared: Weak<SharedSocket>,
-    phase: watch::Receiver<EndpointPhase>,
-}
-
-impl Binding {
-    fn is_live(&self) -> bool {
-        self.shared.strong_count() > 0 && matches!(*self.phase.borrow(), EndpointPhase::Open)
-    }
-}
 
 /// Binds a name.
 pub(crate) fn bind(

@@ -4,33 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::table::OPTIONS;
+use super::table::{OPTIONS, OptionSupport};
 use super::{DuplicatePolicy, SocketOptions, SubOverflow, SubscriptionModel};
 use crate::error::Error;
-
-/// The description of an option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct OptionInfo {
-    /// The name, in lower case and without `ZMQ_`.
-    pub name: &'static str,
-    /// The option's number in libzmq, or `None` for an extension.
-    pub number: Option<u8>,
-    /// Whether and how the option is supported.
-    pub support: OptionSupport,
-}
-
-/// The level of support for an option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OptionSupport {
-    /// The option can be set with [`SocketOptions::set`].
-    Set,
-    /// The option is available through the given method or field.
-    Elsewhere(&'static str),
-    /// The option is not supported, for the given reason.
-    Unsupported(&'static str),
-}
 
 /// An option value in libzmq's representation: milliseconds for durations, 0 or 1 for booleans, and
 /// -1 for "none".

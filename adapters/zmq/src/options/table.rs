@@ -1,7 +1,6 @@
 //! The table of all libzmq 4.3.5 options and this crate's extensions.
 
-use super::named::OptionInfo;
-use super::named::OptionSupport::{self, Elsewhere, Set, Unsupported};
+use self::OptionSupport::{Elsewhere, Set, Unsupported};
 
 const NO_MULTICAST: OptionSupport = Unsupported("multicast is not supported");
 const NO_POLLING: OptionSupport = Unsupported("await `send` or `recv` instead of polling");
@@ -215,3 +214,27 @@ pub const OPTIONS: &[OptionInfo] = &[
     extension("ipc_mode"),
     extension("unbind_closes_peers"),
 ];
+
+/// The description of an option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OptionInfo {
+    /// The name, in lower case and without `ZMQ_`.
+    pub name: &'static str,
+    /// The option's number in libzmq, or `None` for an extension.
+    pub number: Option<u8>,
+    /// Whether and how the option is supported.
+    pub support: OptionSupport,
+}
+
+/// The level of support for an option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OptionSupport {
+    /// The option can be set with [`SocketOptions::set`].
+    Set,
+    /// The option is available through the given method or field.
+    Elsewhere(&'static str),
+    /// The option is not supported, for the given reason.
+    Unsupported(&'static str),
+}

@@ -1,6 +1,8 @@
 //! The untyped socket handle, which implements binding, connecting, sending, receiving and closing
 //! for all socket types.
 
+pub(super) mod internal;
+
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -13,7 +15,7 @@ use parking_lot::MutexGuard;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use super::inproc::request_zap;
+use self::internal::request_zap;
 use super::poll::PollState;
 use crate::core::{Counters, PeerSnapshot, Received, SocketCore};
 use crate::endpoint::{Endpoint, EndpointRole};

@@ -144,7 +144,7 @@ macro_rules! socket {
                 endpoint: impl AsRef<str>,
                 kinds: $crate::EventKind,
             ) -> Result<(), $crate::Error> {
-                $crate::socket::inproc::serve_monitor(&self.handle, endpoint.as_ref(), kinds)
+                $crate::socket::handle::internal::serve_monitor(&self.handle, endpoint.as_ref(), kinds)
             }
 
             /// Changes an option of the open socket.

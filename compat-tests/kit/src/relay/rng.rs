@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Direction, UdpFaults};
+use super::Direction;
 
 /// The random number generator for one direction of one session.
 #[derive(Debug, Clone)]
@@ -57,6 +57,45 @@ impl FaultRng {
     /// Returns the delay for the next chunk of a byte stream.
     pub(crate) fn delay(&mut self, delay: Duration, jitter: Duration) -> Duration {
         delay + jitter.mul_f64(self.0.random::<f64>())
+    }
+}
+
+/// The faults that a [`UdpRelay`] injects. Most apply to both directions.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct UdpFaults {
+    /// Probability that a datagram is lost.
+    pub loss: f64,
+    /// Probability that a datagram is duplicated.
+    pub duplicate: f64,
+    /// Probability that a datagram is delayed by `reorder_by`, so that later ones overtake it.
+    pub reorder: f64,
+    /// The additional delay of a reordered datagram.
+    pub reorder_by: Duration,
+    /// The delay of every datagram.
+    pub delay: Duration,
+    /// Maximum additional random delay. It can reorder datagrams.
+    pub jitter: Duration,
+    /// Rate limit per client and direction. Excess datagrams are queued.
+    pub bytes_per_second: Option<u64>,
+    /// Directions that the relay does not read. The kernel buffer fills and then drops datagrams.
+    pub frozen: [bool; 2],
+    /// Directions in which every datagram is lost.
+    pub blackholed: [bool; 2],
+}
+
+impl Default for UdpFaults {
+    fn default() -> Self {
+        Self {
+            loss: 0.0,
+            duplicate: 0.0,
+            reorder: 0.0,
+            reorder_by: Duration::from_millis(5),
+            delay: Duration::ZERO,
+            jitter: Duration::ZERO,
+            bytes_per_second: None,
+            frozen: [false; 2],
+            blackholed: [false; 2],
+        }
     }
 }
 

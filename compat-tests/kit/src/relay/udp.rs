@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::rng::UdpFaults;
 use super::{Direction, FaultRng};
 
 /// A relay in front of one UDP server. Each client address gets an outgoing socket of its own, as
@@ -24,45 +25,6 @@ pub struct UdpRelay {
     addr: SocketAddr,
     shared: Arc<RelayState>,
     _tasks: JoinSet<()>,
-}
-
-/// The faults that a [`UdpRelay`] injects. Most apply to both directions.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct UdpFaults {
-    /// Probability that a datagram is lost.
-    pub loss: f64,
-    /// Probability that a datagram is duplicated.
-    pub duplicate: f64,
-    /// Probability that a datagram is delayed by `reorder_by`, so that later ones overtake it.
-    pub reorder: f64,
-    /// The additional delay of a reordered datagram.
-    pub reorder_by: Duration,
-    /// The delay of every datagram.
-    pub delay: Duration,
-    /// Maximum additional random delay. It can reorder datagrams.
-    pub jitter: Duration,
-    /// Rate limit per client and direction. Excess datagrams are queued.
-    pub bytes_per_second: Option<u64>,
-    /// Directions that the relay does not read. The kernel buffer fills and then drops datagrams.
-    pub frozen: [bool; 2],
-    /// Directions in which every datagram is lost.
-    pub blackholed: [bool; 2],
-}
-
-impl Default for UdpFaults {
-    fn default() -> Self {
-        Self {
-            loss: 0.0,
-            duplicate: 0.0,
-            reorder: 0.0,
-            reorder_by: Duration::from_millis(5),
-            delay: Duration::ZERO,
-            jitter: Duration::ZERO,
-            bytes_per_second: None,
-            frozen: [false; 2],
-            blackholed: [false; 2],
-        }
-    }
 }
 
 /// Datagram counters for one direction.

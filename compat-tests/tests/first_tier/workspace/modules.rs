@@ -1,4 +1,4 @@
-//! The top-level modules of a crate form layers, and the gateway's core names no protocol.
+//! The layout of the crates: sibling modules form layers, and names stay behind their boundaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,43 @@ use regex::Regex;
 use crate::workspace::graph::metadata;
 use crate::workspace::{files, read, root};
 
-/// Maps each top-level module to the modules that it uses.
-type ModuleGraph = BTreeMap<String, BTreeSet<String>>;
+/// A path from the crate root, such as `["routes", "sink"]`.
+type ModulePath = Vec<String>;
 
-/// Returns the first segment of each path in `paths`, which is `a::b` or `{a::b, c::{d, e}}`.
-fn first_segments(paths: &str) -> Vec<&str> {
-    let mut depth = 0;
-    let is_separator = |c: char| {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        depth == 1 && (c == ',' || c == '{')
+/// Maps each module to the siblings that it or its children use.
+type ModuleGraph = BTreeMap<ModulePath, BTreeSet<ModulePath>>;
+
+struct Module {
+    /// The paths that the module imports or spells out.
+    paths: Vec<String>,
+    /// The imported paths by their local name.
+    imports: BTreeMap<String, String>,
+    /// The types that have an inherent `impl` block here.
+    types: Vec<String>,
+}
+
+/// Turns `a::{b, c::{d, e}}` into `a::b`, `a::c::d` and `a::c::e`.
+fn expand(tree: &str) -> Vec<String> {
+    let tree = tree.trim();
+    let Some((prefix, list)) = tree.strip_suffix('}').and_then(|tree| tree.split_once('{')) else {
+        return vec![tree.to_owned()];
     };
-    let identifiers = paths.split(is_separator).filter_map(|path| {
-        let mut words = path.split(|c: char| !c.is_alphanumeric() && c != '_');
-        words.find(|word| !word.is_empty())
-    });
-    identifiers.collect()
+    let mut depth = 0;
+    let is_separator = |symbol: char| {
+        match symbol {
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            _ => {}
+        }
+        depth == 0 && symbol == ','
+    };
+    let items = list
+        .split(is_separator)
+        .filter(|item| !item.trim().is_empty());
+    items
+        .flat_map(expand)
+        .map(|path| format!("{prefix}{path}"))
+        .collect()
 }
 
 /// Returns the code of a file without its comments and its test module.
@@ -50,49 +72,107 @@ fn libraries() -> Vec<String> {
     libraries
 }
 
-/// Returns the file and the module path, such as `["routes", "sink"]`, of every module below
-/// `directory`, without tests and binaries.
-fn modules(directory: &str) -> Vec<(String, Vec<String>)> {
-    let module = |file: String| {
-        let relative = file[directory.len() + 1..].strip_suffix(".rs")?;
-        let segments = relative.trim_end_matches("/mod").split('/');
-        let path: Vec<_> = segments.map(str::to_owned).collect();
-        let is_root = ["lib", "main", "bin"].contains(&path[0].as_str());
-        (!is_root && !relative.contains("test")).then_some((file, path))
-    };
-    files(directory).into_iter().filter_map(module).collect()
+/// Reads the modules of the library in `directory`, without tests and binaries.
+fn modules(directory: &str) -> BTreeMap<ModulePath, Module> {
+    let import = Regex::new(r"\buse ([\w:{][^;]*);").unwrap();
+    let not_inline = Regex::new(r"\buse [^;]*;|pub\(in [^)]*\)").unwrap();
+    let inline_path = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
+    let block = Regex::new(r"(?m)^impl(?:<.*?>)? (\w+)(?:<[^{]*>)?(?: \{|\nwhere)").unwrap();
+    let mut modules = BTreeMap::new();
+    for file in files(directory) {
+        let path = match file[directory.len() + 1..].strip_suffix(".rs") {
+            Some("lib") => Vec::new(),
+            Some(name) if name != "main" && !name.starts_with("bin/") && !name.contains("test") => {
+                name.split('/').map(str::to_owned).collect()
+            }
+            _ => continue,
+        };
+        let code = product_code(&file);
+        let mut paths = Vec::new();
+        let mut imports = BTreeMap::new();
+        for item in import
+            .captures_iter(&code)
+            .flat_map(|found| expand(&found[1]))
+        {
+            let source = item.split(' ').next().unwrap().to_owned();
+            imports.insert(
+                item.rsplit([':', ' ']).next().unwrap().to_owned(),
+                source.clone(),
+            );
+            paths.push(source);
+        }
+        let body = not_inline.replace_all(&code, "");
+        paths.extend(
+            inline_path
+                .find_iter(&body)
+                .map(|found| found.as_str().to_owned()),
+        );
+        let types = block
+            .captures_iter(&code)
+            .map(|found| found[1].to_owned())
+            .collect();
+        modules.insert(
+            path,
+            Module {
+                paths,
+                imports,
+                types,
+            },
+        );
+    }
+    modules
 }
 
-/// Builds the module graph of the library in `directory` from the paths that start at its root.
+/// Returns the module that defines `path`, through any re-exports, or `None` for another crate.
+fn resolve(
+    modules: &BTreeMap<ModulePath, Module>,
+    from: &[String],
+    path: &str,
+) -> Option<ModulePath> {
+    let mut current = from.to_vec();
+    for (index, segment) in path.split("::").enumerate() {
+        let child = [&current[..], &[segment.to_owned()]].concat();
+        match segment {
+            "crate" => current.clear(),
+            "super" => drop(current.pop()),
+            "self" => {}
+            _ if modules.contains_key(&child) => current = child,
+            _ if index == 0 => return None,
+            _ => match modules.get(&current)?.imports.get(segment) {
+                Some(source) if current != from => return resolve(modules, &current, source),
+                _ => break,
+            },
+        }
+    }
+    Some(current)
+}
+
 fn module_graph(directory: &str) -> ModuleGraph {
     let modules = modules(directory);
-    let top_level = modules.iter().map(|(_, path)| path[0].clone());
-    let mut graph: ModuleGraph = top_level.map(|name| (name, BTreeSet::new())).collect();
-
-    // `crate::Name` uses the module that the crate root imports `Name` from.
-    let mut origins = BTreeMap::new();
-    let crate_root = product_code(&format!("{directory}/lib.rs"));
-    let import = Regex::new(r"use (?:crate::|self::)?(\w+)::([^;]+);").unwrap();
-    for captures in import.captures_iter(&crate_root) {
-        for name in captures[2].split(|c: char| !c.is_alphanumeric() && c != '_') {
-            if !graph.contains_key(name) {
-                origins.insert(name.to_owned(), captures[1].to_owned());
+    let mut graph = ModuleGraph::new();
+    for (path, module) in &modules {
+        for target in module
+            .paths
+            .iter()
+            .filter_map(|used| resolve(&modules, path, used))
+        {
+            if let Some(fork) = path
+                .iter()
+                .zip(&target)
+                .position(|(own, other)| own != other)
+            {
+                let used = graph.entry(path[..=fork].to_vec()).or_default();
+                used.insert(target[..=fork].to_vec());
             }
         }
     }
-
-    let outward_path = Regex::new(r"\b(crate::|(?:super::)+)(\w+|\{[^;]+)").unwrap();
-    for (file, path) in &modules {
-        let used = graph.get_mut(&path[0]).unwrap();
-        let to_root = "super::".repeat(path.len());
-        for captures in outward_path.captures_iter(&product_code(file)) {
-            if ["crate::", to_root.as_str()].contains(&&captures[1]) {
-                for name in first_segments(&captures[2]) {
-                    used.insert(origins.get(name).map_or(name, String::as_str).to_owned());
-                }
-            }
-        }
-        used.remove(&path[0]);
+    // The `impl` blocks of one type may call each other.
+    let types = |root: &ModulePath| -> BTreeSet<&String> {
+        let tree = modules.iter().filter(|(path, _)| path.starts_with(root));
+        tree.flat_map(|(_, module)| &module.types).collect()
+    };
+    for (path, used) in &mut graph {
+        used.retain(|other| types(path).is_disjoint(&types(other)));
     }
     graph
 }
@@ -112,8 +192,10 @@ fn cycles(mut graph: ModuleGraph) -> ModuleGraph {
 }
 
 #[test]
-fn top_level_modules_have_no_import_cycles() {
-    assert!(module_graph("gateway/src")["cli"].contains("config"));
+fn sibling_modules_have_no_import_cycles() {
+    assert!(
+        module_graph("gateway/src")[&vec!["cli".to_owned()]].contains(&vec!["config".to_owned()])
+    );
     for directory in libraries() {
         let cycles = cycles(module_graph(&directory));
         assert_eq!(cycles, ModuleGraph::new(), "in {directory}");

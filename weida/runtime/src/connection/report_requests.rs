@@ -25,7 +25,7 @@ pub(crate) struct ReportRequests {
 #[derive(Default)]
 struct State {
     last_id: u64,
-    open: HashMap<u64, ReportRequest>,
+    pub(super) open: HashMap<u64, ReportRequest>,
     closed: bool,
 }
 

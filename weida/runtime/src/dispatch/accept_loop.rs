@@ -22,7 +22,8 @@ use super::backlog::Backlog;
 use super::delivery::PendingDelivery;
 use super::inbound_stream::InboundStream;
 use super::registry::ConnectionRegistry;
-use crate::connection::{Connection, PendingHello, closing, control, hello};
+use super::table::EndpointTable;
+use crate::connection::{Connection, PeerAuth, PendingHello, closing, control, hello};
 use crate::exec::{TaskScope, YieldEvery, poll_once};
 use crate::link::inproc::InprocLink;
 use crate::link::unix::{GroupEvent, SocketGroup};
@@ -328,6 +329,31 @@ async fn accept_unix(
 enum Accepted {
     Uni(Result<RecvStream, ConnectionError>),
     Bi(Result<(SendStream, RecvStream), ConnectionError>),
+}
+
+impl ConnectionRegistry {
+    /// Starts serving `table` on an established link: sends HELLO, or continues `hello`, and
+    /// accepts streams. Does not wait for the peer's HELLO; see [`Connection::ready`].
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        link: Link,
+        auth: PeerAuth,
+        table: Arc<EndpointTable>,
+        hello: Option<PendingHello>,
+    ) -> ServedConnection {
+        let on_quic = matches!(link, Link::Quic(_));
+        let connection = ServedConnection::new(Connection::new(&self.shared, link, auth), table);
+        self.state
+            .lock()
+            .open
+            .insert(connection.id(), Arc::downgrade(&connection.0));
+        let mut serving = Box::pin(serve(Arc::clone(self), connection.clone(), hello));
+        // The peer's HELLO has often arrived already, so polling once here avoids a task wakeup.
+        if !on_quic || poll_once(serving.as_mut()).is_pending() {
+            self.shared.tasks.spawn(serving);
+        }
+        connection
+    }
 }
 
 #[cfg(test)]

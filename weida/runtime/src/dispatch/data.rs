@@ -5,9 +5,9 @@ use weida_core::{ErrorCode, codes};
 use weida_protocol::{DataHeader, DecodeError};
 
 use super::ServedConnection;
+use super::by_path::{deliver_exchange, deliver_one_way};
 use super::delivery::PendingDelivery;
 use super::inbound_stream::InboundStream;
-use super::incoming::Incoming;
 use super::sequence::{SequenceScope, Sequencer};
 use super::table::EndpointHandler;
 use crate::connection::Connection;
@@ -179,65 +179,5 @@ fn deliver_sequenced(
         position,
     } = numbered;
     sequence.receive(connection, scope, number, transfer, accepted, position);
-    None
-}
-
-/// Delivers a one-way transfer to the endpoint that is currently registered at its path.
-pub(super) fn deliver_by_path(
-    connection: &ServedConnection,
-    transfer: IncomingTransfer,
-) -> Option<PendingDelivery> {
-    let path = transfer.meta().endpoint.as_deref();
-    let handler = path.and_then(|path| connection.table().get(path));
-    deliver_one_way(handler, transfer)
-}
-
-/// Delivers or rejects a one-way transfer, depending on the endpoint type.
-fn deliver_one_way(
-    handler: Option<EndpointHandler>,
-    transfer: IncomingTransfer,
-) -> Option<PendingDelivery> {
-    let code = match handler {
-        Some(EndpointHandler::Puller(queue)) => return queue.offer(transfer),
-        Some(EndpointHandler::Raw(queue)) => return queue.offer(Incoming::Stream(transfer)),
-        Some(EndpointHandler::Pair(slot)) if slot.try_claim(transfer.connection_handle()) => {
-            return slot.queue.offer(transfer);
-        }
-        Some(EndpointHandler::Dish(inbox)) => {
-            inbox.push_segment(transfer);
-            return None;
-        }
-        Some(EndpointHandler::Pair(_)) => codes::LIMIT_EXCEEDED,
-        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) => codes::UNSUPPORTED,
-        None => codes::UNKNOWN_ENDPOINT,
-    };
-    transfer.refuse(code);
-    None
-}
-
-/// Delivers or rejects an exchange, depending on the endpoint type.
-fn deliver_exchange(
-    handler: Option<EndpointHandler>,
-    transfer: IncomingTransfer,
-    reply: SendHalf,
-) -> Option<PendingDelivery> {
-    let (stop, code) = match handler {
-        Some(EndpointHandler::Replier(queue)) => {
-            return queue.offer(IncomingRequest::new(transfer, reply));
-        }
-        Some(EndpointHandler::Raw(queue)) => {
-            return queue.offer(Incoming::Exchange(IncomingRequest::new(transfer, reply)));
-        }
-        Some(
-            EndpointHandler::Puller(_)
-            | EndpointHandler::Pair(_)
-            | EndpointHandler::Dish(_)
-            | EndpointHandler::Publisher,
-        ) => (codes::UNSUPPORTED, ErrorCode::Unsupported),
-        None => (codes::UNKNOWN_ENDPOINT, ErrorCode::UnknownEndpoint),
-    };
-    // Sends ERROR and FIN on the reply half before stopping the request half, so that a requester
-    // that sees both reports the typed error.
-    IncomingRequest::new(transfer, reply).refuse_now(stop, code);
     None
 }

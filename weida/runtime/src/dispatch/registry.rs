@@ -5,23 +5,20 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::table::EndpointTable;
-use super::{DispatchState, ServedConnection, accept_loop};
-use crate::connection::{Connection, ConnectionId, PeerAuth, PendingHello};
-use crate::exec::poll_once;
-use crate::link::Link;
+use super::{DispatchState, ServedConnection};
+use crate::connection::{Connection, ConnectionId};
 use crate::shared::RuntimeShared;
 use crate::totals::TransportTotals;
 
 /// The dialed and accepted connections of one runtime.
 pub(crate) struct ConnectionRegistry {
     pub(crate) shared: Arc<RuntimeShared>,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct State {
-    open: HashMap<ConnectionId, Weak<DispatchState>>,
+pub(super) struct State {
+    pub(super) open: HashMap<ConnectionId, Weak<DispatchState>>,
     /// Totals of the closed connections.
     closed: TransportTotals,
 }
@@ -41,33 +38,6 @@ impl ConnectionRegistry {
             shared: Arc::clone(shared),
             state: Mutex::default(),
         })
-    }
-
-    /// Starts serving `table` on an established link: sends HELLO, or continues `hello`, and
-    /// accepts streams. Does not wait for the peer's HELLO; see [`Connection::ready`].
-    pub(crate) fn start(
-        self: &Arc<Self>,
-        link: Link,
-        auth: PeerAuth,
-        table: Arc<EndpointTable>,
-        hello: Option<PendingHello>,
-    ) -> ServedConnection {
-        let on_quic = matches!(link, Link::Quic(_));
-        let connection = ServedConnection::new(Connection::new(&self.shared, link, auth), table);
-        self.state
-            .lock()
-            .open
-            .insert(connection.id(), Arc::downgrade(&connection.0));
-        let mut serving = Box::pin(accept_loop::serve(
-            Arc::clone(self),
-            connection.clone(),
-            hello,
-        ));
-        // The peer's HELLO has often arrived already, so polling once here avoids a task wakeup.
-        if !on_quic || poll_once(serving.as_mut()).is_pending() {
-            self.shared.tasks.spawn(serving);
-        }
-        connection
     }
 
     pub(super) fn remove(&self, connection: &Connection) {

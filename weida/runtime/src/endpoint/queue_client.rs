@@ -9,10 +9,12 @@
 
 mod consumer;
 mod instance;
+mod options;
 mod producer;
 mod session;
 
-pub use consumer::{ConsumerOptions, QueueConsumer};
+pub use self::options::ConsumerOptions;
+pub use consumer::QueueConsumer;
 pub use producer::QueueProducer;
 
 /// The content type of a request that registers a durable subscription. The request's payload is

@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt as _};
-use quinn::{ReadError, VarInt, WriteError};
+use quinn::VarInt;
 use tokio::io::ReadBuf;
 
-use super::CloseCause;
+use super::error::{RecvError, SendError};
 use super::inproc::{PipeReader, PipeWriter};
 use super::unix::{UnixRecv, UnixSend};
 use crate::exec::count_written_message;
@@ -32,17 +32,6 @@ enum SendKind {
     Inproc(PipeWriter),
     /// A Unix socket stream. It and its futures are boxed to keep the other variants small.
     Unix(Box<UnixSend>),
-}
-
-/// Error from a write or from waiting for a receipt.
-#[derive(Clone, Debug)]
-pub(crate) enum SendError {
-    /// The peer stopped the stream with this code.
-    Stopped(u64),
-    /// The connection was closed.
-    Lost(CloseCause),
-    /// The stream was already finished or reset locally.
-    Closed,
 }
 
 impl SendHalf {
@@ -189,16 +178,6 @@ impl Drop for SendHalf {
     }
 }
 
-impl From<WriteError> for SendError {
-    fn from(error: WriteError) -> Self {
-        match error {
-            WriteError::Stopped(code) => Self::Stopped(code.into_inner()),
-            WriteError::ConnectionLost(error) => Self::Lost(error.into()),
-            WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Closed,
-        }
-    }
-}
-
 /// The receive half of a stream.
 pub(crate) enum RecvHalf {
     /// A QUIC receive stream.
@@ -207,17 +186,6 @@ pub(crate) enum RecvHalf {
     Inproc(PipeReader),
     /// A Unix socket stream. Boxed to keep the other variants small.
     Unix(Box<UnixRecv>),
-}
-
-/// Error from a read that ended before the FIN.
-#[derive(Clone, Debug)]
-pub(crate) enum RecvError {
-    /// The peer reset the stream with this code.
-    Reset(u64),
-    /// The connection was closed before all data arrived.
-    Lost(CloseCause),
-    /// The stream was already stopped locally.
-    Closed,
 }
 
 impl RecvHalf {
@@ -298,18 +266,6 @@ impl RecvHalf {
             Self::Quic(stream) => drop(stream.stop(varint(code))),
             Self::Inproc(pipe) => pipe.stop(code),
             Self::Unix(stream) => stream.stop(code),
-        }
-    }
-}
-
-impl From<ReadError> for RecvError {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Reset(code) => Self::Reset(code.into_inner()),
-            ReadError::ConnectionLost(error) => Self::Lost(error.into()),
-            ReadError::ClosedStream
-            | ReadError::IllegalOrderedRead
-            | ReadError::ZeroRttRejected => Self::Closed,
         }
     }
 }

@@ -4,6 +4,7 @@
 //! pattern. The name alone identifies the listener. Peers are anonymous.
 
 mod bus;
+mod close;
 mod link;
 mod pipe;
 

@@ -14,19 +14,18 @@
 
 mod acceptor;
 mod connect;
+mod dial;
 mod group;
 mod preface;
-mod recv;
-mod send;
 mod socket;
 mod socket_file;
-mod stream_socket;
 
+pub(crate) use self::dial::dial;
+pub(crate) use self::group::recv::UnixRecv;
+pub(crate) use self::group::send::UnixSend;
 pub(crate) use acceptor::UnixAcceptor;
-pub(crate) use connect::{ControlSocket, dial, write_all};
+pub(crate) use connect::{ControlSocket, write_all};
 pub(crate) use group::{FlushRequest, GroupEvent, GroupRole, GroupTable, SocketGroup};
 pub(crate) use preface::{FIRST_READ_BYTES, try_read_preface, wait_for_preface};
-pub(crate) use recv::UnixRecv;
-pub(crate) use send::UnixSend;
 pub(crate) use socket::{LazyUnixSocket, wait_for_hangup};
 pub(crate) use socket_file::{BACKLOG, SocketFile};

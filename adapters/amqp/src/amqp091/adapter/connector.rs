@@ -8,16 +8,14 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::config::Count;
 use weida_engine::{ComponentContext, RouteTableError, TaskScope};
 
-use crate::amqp091::client::managed::{ConnectionSnapshot, ManagedConnection};
+use crate::amqp091::client::managed::{CLOSE_TIMEOUT, ConnectionSnapshot, ManagedConnection};
 use crate::amqp091::config::Broker;
-use crate::amqp091::config::endpoints::{ExchangeSink, QueueSource};
+use crate::amqp091::endpoints::{ExchangeSink, QueueSource};
 use crate::amqp091::routes::{ExchangePublisher, QueueConsumer, ReplyPublisher};
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
 use crate::stream::PositionStore;
 
-/// How long closing the connections may take.
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest derived `channel_max`.
 const MIN_CHANNELS: usize = 64;
 

@@ -5,8 +5,8 @@ use weida_engine::adapter::{ComponentError, ProbeResult};
 use super::connector::ConnectorConfig;
 use crate::amqp091::client::topology::{BrokerObject, Topology};
 use crate::amqp091::client::{ClientError, Connection, open};
-use crate::amqp091::config::endpoints::QueueSource;
 use crate::amqp091::config::{ORIGINAL_EXCHANGE, ReplyMode};
+use crate::amqp091::endpoints::QueueSource;
 
 impl ConnectorConfig {
     /// Logs in and verifies each route's queue and exchange, without changing anything.

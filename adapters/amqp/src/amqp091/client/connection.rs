@@ -13,85 +13,15 @@ use lapin::options::{
     QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::FieldTable;
-use lapin::{ErrorKind, Event, ExchangeKind};
-use weida_net::{Disconnect, DisconnectKind};
+use lapin::{Event, ExchangeKind};
 
+use super::binding::Binding;
 use super::convert::{from_properties, short_string, table, to_properties};
+use super::error::{ClientError, map_error};
 use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;
-use crate::amqp091::client::topology::Binding;
 use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
 use crate::amqp091::config::{Exchange, Queue};
-
-/// The failure of an operation at the broker.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ClientError {
-    /// The broker raised an exception and closed the channel or the connection.
-    #[error("the broker returned error {code}: {text}")]
-    Exception {
-        /// The reply code.
-        code: u16,
-        /// The reply text. For a declaration mismatch it includes both values.
-        text: Box<str>,
-    },
-    /// The connection was lost.
-    #[error("the connection to the broker was lost")]
-    Lost,
-    /// The broker did not respond in time.
-    #[error("the broker did not respond in time")]
-    Timeout,
-    /// The value cannot be encoded in AMQP 0-9-1.
-    #[error("the value cannot be encoded in AMQP 0-9-1")]
-    Unencodable,
-    /// The negotiated `channel_max` is reached.
-    #[error("the connection has no free channel; raise channel_max at the broker")]
-    NoChannel,
-}
-
-impl ClientError {
-    /// Returns the broker's reply code, if there is one.
-    pub(crate) const fn code(&self) -> Option<u16> {
-        match self {
-            Self::Exception { code, .. } => Some(*code),
-            Self::Lost | Self::Timeout | Self::Unencodable | Self::NoChannel => None,
-        }
-    }
-
-    /// Converts the error into the reason for a disconnect.
-    pub(crate) fn to_disconnect(&self) -> Disconnect {
-        let (kind, reason) = match self.code() {
-            // An operator closed the connection, or the broker is shutting down.
-            Some(320) => (DisconnectKind::Refused, "the broker closed the connection"),
-            Some(_) => (
-                DisconnectKind::Refused,
-                "the broker closed the connection with an error",
-            ),
-            None => (
-                DisconnectKind::Lost,
-                "the connection to the broker was lost",
-            ),
-        };
-        Disconnect::new(kind, reason).with_detail(self)
-    }
-}
-
-pub(super) fn map_error(error: &lapin::Error) -> ClientError {
-    match error.kind() {
-        ErrorKind::ProtocolError(error) => ClientError::Exception {
-            code: error.get_id(),
-            text: error.get_message().as_str().into(),
-        },
-        ErrorKind::SerialisationError(_) => ClientError::Unencodable,
-        ErrorKind::ChannelsLimitReached => ClientError::NoChannel,
-        _ => ClientError::Lost,
-    }
-}
-
-impl From<lapin::Error> for ClientError {
-    fn from(error: lapin::Error) -> Self {
-        map_error(&error)
-    }
-}
 
 /// One connection to a broker.
 #[derive(Debug)]

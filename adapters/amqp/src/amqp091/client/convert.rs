@@ -6,7 +6,7 @@ use lapin::types::{
     AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString,
 };
 
-use super::connection::ClientError;
+use super::error::ClientError;
 use crate::amqp091::client::value::{DeliveryMode, Properties, Table, Value, is_short_string};
 
 pub(super) fn short_string(text: &str) -> Result<ShortString, ClientError> {

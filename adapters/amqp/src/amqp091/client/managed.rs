@@ -9,6 +9,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -19,9 +20,11 @@ use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 use weida_net::{BrokerUrl, Disconnect, keep_connected};
 
 use super::{Connection, ConnectionEvent, open};
-use crate::amqp091::adapter::connector::CLOSE_TIMEOUT;
 use crate::amqp091::config::Broker;
 use crate::metrics::BrokerMetrics;
+
+/// How long closing the connections may take.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const BLOCKED: &str = "the broker has blocked publishing; check its memory and disk alarms";
 

@@ -22,7 +22,8 @@ use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_engine::config::{Count, Secret};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
 
-use super::connection::{ClientError, Connection, map_error};
+use super::connection::Connection;
+use super::error::{ClientError, map_error};
 use super::frame_sanitizer::SanitizedStream;
 use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;

@@ -8,7 +8,7 @@ use tracing::{Instrument, error_span};
 use weida_engine::{ComponentContext, ConnectionState, RouteTableError, TaskScope};
 use weida_net::{Disconnect, keep_connected};
 
-use crate::amqp10::client::dialer::{Dialer, RouteEndpoint};
+use super::dialer::{Dialer, RouteEndpoint};
 use crate::amqp10::config::broker::{Broker, NodeSink, NodeSource};
 use crate::amqp10::routes::client::{NodeReader, NodeWriter};
 use crate::broker::NOT_CONNECTED;

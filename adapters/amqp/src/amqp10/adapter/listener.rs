@@ -1,5 +1,7 @@
 //! The [`Adapter`] for AMQP 1.0 listeners.
 
+pub(super) mod component;
+
 use std::collections::HashMap;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use weida_engine::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig,
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
 use weida_engine::{Adapter, ComponentContext, Level, report};
 
-use super::component::ListenerHandle;
+use self::component::ListenerHandle;
 use super::server::Server;
 use crate::amqp10::acl::AddressPattern;
 use crate::amqp10::config::listener::{

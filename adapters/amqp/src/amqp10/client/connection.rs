@@ -13,7 +13,7 @@ use super::link::{LinkMismatch, LinkRequest};
 use crate::amqp10::codec::{Attach, Condition, ErrorBody};
 use crate::amqp10::config::broker::Broker;
 use crate::amqp10::config::listener::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
-use crate::amqp10::listener::{ReadBuffer, write_or_flush};
+use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::routes::client::rabbitmq_queue_address;
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
 use crate::broker::{Mechanism, tls_failure, vhost};
@@ -86,7 +86,7 @@ impl ClientError {
     }
 
     /// Converts the error into the reason for a disconnect.
-    pub(super) fn to_disconnect(&self) -> Disconnect {
+    pub(crate) fn to_disconnect(&self) -> Disconnect {
         let (kind, reason) = match self {
             Self::Closed(Some(_)) if !self.is(Condition::ConnectionForced) => (
                 DisconnectKind::Refused,

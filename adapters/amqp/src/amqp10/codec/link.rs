@@ -1,6 +1,7 @@
 //! `attach` and `detach`. [AMQP10 2.7.3] [AMQP10 2.7.7]
 
-use super::error::{DecodeError, ErrorBody};
+use super::decode_error::DecodeError;
+use super::error::ErrorBody;
 use super::reader::Reader;
 use super::terminus::{Source, Target};
 use super::value::Value;

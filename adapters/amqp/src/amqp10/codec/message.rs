@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::DecodeError;
-use super::reader::Reader;
+use super::decode_error::DecodeError;
+use super::reader::{MAX_PROPERTY_ENTRIES, Reader};
 use super::value::Value;
 use super::writer::Writer;
 
@@ -206,8 +206,6 @@ const MAX_BODY_SECTIONS: usize = 1024;
 const MAX_SECTION_BYTES: usize = 256 << 10;
 /// The maximum number of list, map and array entries in a section, including nested ones.
 const MAX_ENTRIES: usize = 256;
-/// The maximum number of entries in the application properties.
-pub(super) const MAX_PROPERTY_ENTRIES: usize = 16 << 10;
 /// The largest `amqp-value` body that is decoded, unless it is a string or a binary.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 

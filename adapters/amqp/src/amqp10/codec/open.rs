@@ -1,6 +1,6 @@
 //! The `open` performative. [AMQP10 2.7.1]
 
-use super::error::DecodeError;
+use super::decode_error::DecodeError;
 use super::reader::{Fields, Reader};
 use super::writer::Writer;
 

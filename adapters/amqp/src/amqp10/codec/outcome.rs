@@ -1,6 +1,7 @@
 //! Delivery states and outcomes. [AMQP10 3.4]
 
-use super::error::{DecodeError, ErrorBody};
+use super::decode_error::DecodeError;
+use super::error::ErrorBody;
 use super::reader::{Fields, Reader};
 use super::writer::{FieldList, Writer};
 

@@ -2,7 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::{DecodeError, ErrorBody};
+use super::decode_error::DecodeError;
+use super::error::ErrorBody;
 use super::frame::{FrameKind, encode_frame};
 use super::link::{Attach, Detach};
 use super::open::Open;

@@ -4,8 +4,10 @@
 
 use bytes::Bytes;
 
-use super::error::DecodeError;
-use super::value::Value;
+use super::decode_error::DecodeError;
+
+/// The maximum number of entries in the application properties.
+pub(super) const MAX_PROPERTY_ENTRIES: usize = 16 << 10;
 
 /// The maximum nesting depth of values.
 pub(super) const MAX_DEPTH: usize = 8;
@@ -245,12 +247,12 @@ impl<'a> Reader<'a> {
 /// A cursor over the fields of a composite type. Omitted trailing fields read as null.
 #[derive(Debug)]
 pub(super) struct Fields<'a> {
-    reader: Reader<'a>,
-    remaining: usize,
+    pub(super) reader: Reader<'a>,
+    pub(super) remaining: usize,
 }
 
 impl<'a> Fields<'a> {
-    fn new(reader: Reader<'a>, remaining: usize) -> Result<Self, DecodeError> {
+    pub(super) fn new(reader: Reader<'a>, remaining: usize) -> Result<Self, DecodeError> {
         // Each field occupies at least one byte.
         if remaining > reader.remaining() {
             return Err(DecodeError::Count {
@@ -320,32 +322,6 @@ impl<'a> Fields<'a> {
         self.code()?
             .map(|code| self.reader.binary(code))
             .transpose()
-    }
-
-    /// Reads one symbol or an array of symbols.
-    pub(super) fn symbols(&mut self) -> Result<Vec<Box<str>>, DecodeError> {
-        let expected = "symbol";
-        match self.value()? {
-            Value::Null => Ok(Vec::new()),
-            Value::Symbol(symbol) => Ok(vec![symbol]),
-            Value::Array(items) => items
-                .into_iter()
-                .map(|item| match item {
-                    Value::Symbol(symbol) => Ok(symbol),
-                    _ => Err(DecodeError::Text { item: expected }),
-                })
-                .collect(),
-            _ => Err(DecodeError::Text { item: expected }),
-        }
-    }
-
-    /// Reads a field of any type.
-    pub(super) fn value(&mut self) -> Result<Value, DecodeError> {
-        let Some(remaining) = self.remaining.checked_sub(1) else {
-            return Ok(Value::Null);
-        };
-        self.remaining = remaining;
-        Value::read(&mut self.reader, 0)
     }
 
     /// Reads a field of the composite type with descriptor `code`.

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::DecodeError;
+use super::decode_error::DecodeError;
 use super::frame::{FrameKind, encode_frame};
 use super::reader::Reader;
 use super::writer::Writer;

@@ -1,6 +1,6 @@
 //! `begin` and `flow`. [AMQP10 2.7.2] [AMQP10 2.7.4]
 
-use super::error::DecodeError;
+use super::decode_error::DecodeError;
 use super::reader::Reader;
 use super::writer::Writer;
 

@@ -1,6 +1,6 @@
 //! The termini of a link: its source and its target. [AMQP10 3.5]
 
-use super::error::DecodeError;
+use super::decode_error::DecodeError;
 use super::reader::{Fields, Reader};
 use super::value::Value;
 use super::writer::{FieldList, Writer};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::DecodeError;
+use super::decode_error::DecodeError;
 use super::link::Role;
 use super::outcome::DeliveryState;
 use super::reader::Reader;

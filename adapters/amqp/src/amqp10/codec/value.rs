@@ -2,10 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::DecodeError;
-use super::message::MAX_PROPERTY_ENTRIES;
-use super::reader::{MAX_DEPTH, Reader, descriptor_code};
-use super::writer::Writer;
+use super::decode_error::DecodeError;
+use super::reader::{Fields, MAX_DEPTH, MAX_PROPERTY_ENTRIES, Reader, descriptor_code};
+use super::writer::{FieldList, Writer};
 
 /// A value of any AMQP type. Numbers keep their width.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -284,5 +283,40 @@ impl Value {
                 described.1.write(writer);
             }
         }
+    }
+}
+
+impl<'a> Fields<'a> {
+    /// Reads a field of any type.
+    pub(super) fn value(&mut self) -> Result<Value, DecodeError> {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
+            return Ok(Value::Null);
+        };
+        self.remaining = remaining;
+        Value::read(&mut self.reader, 0)
+    }
+
+    /// Reads one symbol or an array of symbols.
+    pub(super) fn symbols(&mut self) -> Result<Vec<Box<str>>, DecodeError> {
+        let expected = "symbol";
+        match self.value()? {
+            Value::Null => Ok(Vec::new()),
+            Value::Symbol(symbol) => Ok(vec![symbol]),
+            Value::Array(items) => items
+                .into_iter()
+                .map(|item| match item {
+                    Value::Symbol(symbol) => Ok(symbol),
+                    _ => Err(DecodeError::Text { item: expected }),
+                })
+                .collect(),
+            _ => Err(DecodeError::Text { item: expected }),
+        }
+    }
+}
+
+impl FieldList {
+    pub(super) fn value(&mut self, value: &Value) {
+        let field = (*value != Value::Null).then_some(value);
+        self.field(field, |writer, value| value.write(writer));
     }
 }

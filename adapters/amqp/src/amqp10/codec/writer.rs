@@ -2,8 +2,6 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::value::Value;
-
 /// Appends values to a buffer.
 #[derive(Debug)]
 pub(super) struct Writer<'a> {
@@ -247,10 +245,5 @@ impl FieldList {
         let symbols: Vec<&str> = symbols.iter().map(|symbol| &**symbol).collect();
         let field = (!symbols.is_empty()).then_some(symbols);
         self.field(field, |writer, symbols| writer.symbols(&symbols));
-    }
-
-    pub(super) fn value(&mut self, value: &Value) {
-        let field = (*value != Value::Null).then_some(value);
-        self.field(field, |writer, value| value.write(writer));
     }
 }

@@ -8,9 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
 use tokio::io::{AsyncRead, Join, ReadBuf, join};
-use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
@@ -38,22 +36,6 @@ impl AsyncRead for QuickAck {
         #[cfg(target_os = "linux")]
         let _: io::Result<()> = self.0.as_ref().set_quickack(true);
         Poll::Ready(Ok(()))
-    }
-}
-
-/// Writes part of `out`, or flushes if `out` is empty.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
-    write: &mut W,
-    out: &mut BytesMut,
-) -> io::Result<usize> {
-    if out.is_empty() {
-        write.flush().await.map(|()| 0)
-    } else {
-        write.write_buf(out).await
     }
 }
 

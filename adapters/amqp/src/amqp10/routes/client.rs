@@ -13,7 +13,6 @@
 
 mod outcomes;
 mod prefetch;
-mod receiving_link;
 mod replies;
 mod reserved;
 mod sink;
@@ -30,8 +29,9 @@ use crate::amqp10::codec::{Condition, Message, Value};
 use crate::commands;
 use crate::metrics::BrokerMetrics;
 
+pub(crate) use crate::amqp10::client::address::rabbitmq_queue_address;
 pub(crate) use reserved::node_name;
-pub(crate) use sink::{NodeWriter, rabbitmq_queue_address};
+pub(crate) use sink::NodeWriter;
 pub(crate) use source::NodeReader;
 pub(crate) use subscriptions::{is_exchange, may_be_topic};
 

@@ -1,10 +1,12 @@
 //! State shared by all connections of one listener.
 
+use std::fmt;
 use std::net::Ipv4Addr;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
 use weida_engine::access::auth::{Admission, ClientInfo, Identity};
 use weida_engine::metrics::MetricsScope;
@@ -12,7 +14,6 @@ use weida_engine::{ComponentContext, Principal, SessionKey, SessionRef};
 use weida_net::ServerTls;
 
 use super::handler::PublishHandlerFactory;
-use super::listener_state::ListenerState;
 use super::tenant::TenantShare;
 use crate::broker::acl::{AccessDenied, Permissions, RecentRules, ResponseTopics};
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
@@ -21,6 +22,7 @@ use crate::broker::session::{
     ConnectionHandle, ConnectionInfo, NEVER_EXPIRES, SessionSettings, SessionTable, TableKey,
     WillPublisher,
 };
+use crate::broker::store::OwnerlessQueues;
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
     AuthMethod, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt, ParsedAclRule,
@@ -42,6 +44,8 @@ pub(crate) struct ServerContext<I> {
     pub(crate) scope: Arc<MetricsScope>,
     pub(crate) router: Arc<Router>,
     pub(crate) sessions: Arc<SessionTable>,
+    /// The stored queues whose session rows are lost, until their clients connect.
+    pub(crate) ownerless: OwnerlessQueues,
     pub(crate) tenant: Arc<TenantShare>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
@@ -190,7 +194,7 @@ impl<I> ServerContext<I> {
             slots: Arc::clone(&self.tenant.slots),
             store_quota: self.tenant.stored.clone(),
             metrics: Arc::clone(&self.metrics),
-            router: Arc::downgrade(&self.router),
+            router: Arc::<Router>::downgrade(&self.router),
             durable: self.persists_sessions(),
         }
     }
@@ -244,8 +248,8 @@ fn seconds(expiry: Option<SessionExpiry>) -> u32 {
     }
 }
 
-impl<I> std::fmt::Debug for ServerContext<I> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl<I> fmt::Debug for ServerContext<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerContext")
             .field("name", &self.name)
             .finish_non_exhaustive()
@@ -283,5 +287,45 @@ pub(crate) fn server_limits(config: &Listener, limits: &Limits) -> ServerLimits 
             .then_some(auth::scram::METHOD),
         #[cfg(not(feature = "scram"))]
         auth_method: None,
+    }
+}
+
+/// The state of a listener that survives reloads.
+pub(crate) struct ListenerState<I> {
+    current: ArcSwap<ServerContext<I>>,
+    /// Shared by all configurations.
+    pub(super) metrics: Arc<ListenerMetrics>,
+}
+
+impl<I> ListenerState<I> {
+    pub(crate) fn new(mut server: ServerContext<I>) -> Arc<Self> {
+        Arc::new_cyclic(|state| {
+            server.state.clone_from(state);
+            Self {
+                metrics: Arc::clone(&server.metrics),
+                current: ArcSwap::from_pointee(server),
+            }
+        })
+    }
+
+    /// Returns the current context.
+    pub(crate) fn current(&self) -> Arc<ServerContext<I>> {
+        self.current.load_full()
+    }
+
+    /// Activates a new context. Holders of the old one find it through
+    /// [`ServerContext::successor`].
+    pub(crate) fn replace(self: &Arc<Self>, mut server: ServerContext<I>) {
+        server.state = Arc::downgrade(self);
+        let old = self.current.swap(Arc::new(server));
+        old.replaced.store(true, Ordering::Release);
+    }
+}
+
+impl<I> fmt::Debug for ListenerState<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ListenerState")
+            .field("current", &self.current())
+            .finish_non_exhaustive()
     }
 }

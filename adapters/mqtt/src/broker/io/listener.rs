@@ -9,9 +9,9 @@ use weida_engine::adapter::{ComponentError, InheritedSocket};
 use weida_net::accept::{AcceptLimits, AcceptLoop};
 
 use super::acceptor::Acceptor;
+use super::context::ListenerState;
 use super::handler::PublishHandlerFactory;
 use super::handshake::serve_connection;
-use super::listener_state::ListenerState;
 use crate::config::{Bind, Listener};
 use crate::error::RunError;
 

@@ -13,11 +13,12 @@ use super::handler::PublishHandlerFactory;
 use super::reauthorize::find_listener;
 use crate::broker::acl::SubscribeAccess;
 use crate::broker::auth::ClientLogin;
-use crate::broker::router::{StoredQueues, Subscription, return_to_groups};
+use crate::broker::router::StoredQueues;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
     BacklogEntry, ConnectionHandle, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
+    SharedQueue, Subscription, return_to_groups,
 };
-use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::broker::store::rows::{FilterRow, PublisherRow, WillRow};
 use crate::broker::store::{LoadedState, StoredRetained, StoredSession, group_hash, identity};
 use crate::codec::{Publish, SubscriptionId, TopicFilter};
@@ -52,7 +53,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
                 "keeping the messages of unknown sessions until their clients connect"
             );
         }
-        *server.sessions.ownerless.lock() = ownerless;
+        *server.ownerless.lock() = ownerless;
     }
     let mut shared_queues = StoredQueues::new(shared_queues);
     let mut unmatched = 0;
@@ -94,9 +95,10 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         server.router.restore_shared_queues(&mut shared_queues);
         let groups = server.router.stored_shares();
         for (session, shares) in members {
-            let unsent = session
-                .outbound()
-                .link_shared(|copy| groups.get(shares.get(&copy.seq)?).cloned());
+            let unsent = session.outbound().link_shared(|copy| {
+                let group = groups.get(shares.get(&copy.seq)?)?;
+                Some(Arc::clone(group) as Arc<dyn SharedQueue>)
+            });
             return_to_groups(unsent);
         }
         let retained = retained.remove(&group_hash(&server.group));
@@ -139,7 +141,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
     /// Restores the queue of a client whose session row was lost, if it has one.
     pub(super) fn claim_ownerless_queue(self: &Arc<Self>, login: &ClientLogin) {
         // The lock makes a second connection of the client wait for the restored session.
-        let mut ownerless = self.sessions.ownerless.lock();
+        let mut ownerless = self.ownerless.lock();
         if ownerless.is_empty() || !self.persists_sessions() {
             return;
         }

@@ -9,10 +9,10 @@ use weida_engine::Untrusted;
 use weida_engine::access::auth::Revocation;
 use weida_net::CertificateRejected;
 
-use super::context::ServerContext;
+use super::context::{ListenerState, ServerContext};
 use super::handler::{PublishHandler, PublishHandlerFactory};
-use super::listener_state::ListenerState;
-use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
+use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
+use crate::broker::session::message::Message;
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
 use crate::config::WillOnShutdown;

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Message;
 use crate::broker::auth::ClientLogin;
 use crate::broker::quota::Quota;
+use crate::broker::session::message::Message;
+use crate::broker::session::replay::{Cursor, WalkStatus};
 use crate::broker::session::{Journal, JournalToken, RetainedChange};
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
@@ -71,26 +72,6 @@ impl RetainedEntry {
 /// The retained message quota is exceeded (0x97).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RetainedQuotaExceeded;
-
-/// The position of a replay among the retained messages.
-#[derive(Debug, Clone)]
-pub(crate) struct Cursor {
-    /// The literal prefix of the filter.
-    prefix: TopicName,
-    /// The last topic examined.
-    after: Option<TopicName>,
-}
-
-/// The reason why a [`RetainedMessages::walk`] stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WalkStatus {
-    /// A batch limit was reached.
-    More,
-    /// The consumer accepted no more messages.
-    Full,
-    /// No matching messages are left.
-    End,
-}
 
 impl RetainedMessages {
     /// Creates an empty set of retained messages.
@@ -339,26 +320,6 @@ impl RetainedMessages {
             metrics.retained_bytes.add(message.cost() as u64);
         }
         Ok(replaces)
-    }
-}
-
-impl Cursor {
-    /// Creates a cursor before the first topic that `filter` matches.
-    pub(crate) fn new(filter: &TopicFilter) -> Self {
-        let pattern = std::str::from_utf8(filter.pattern()).unwrap_or_default();
-        let literal = match pattern.find(['+', '#']) {
-            None => pattern,
-            // `a/#` also matches `a`.
-            Some(at) if pattern[at..].starts_with('#') => {
-                let literal = &pattern[..at];
-                literal.strip_suffix('/').unwrap_or(literal)
-            }
-            Some(at) => &pattern[..at],
-        };
-        Self {
-            prefix: TopicName::parse(literal).unwrap_or_default(),
-            after: None,
-        }
     }
 }
 

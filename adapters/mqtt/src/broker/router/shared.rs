@@ -10,7 +10,7 @@ mod queue;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -18,10 +18,13 @@ use parking_lot::Mutex;
 pub(crate) use group::{Dispatch, ShareGroup};
 use queue::ShareQueue;
 
+use super::TooManySubscriptions;
 use super::trie::Trie;
-use super::{Message, Subscription, TooManySubscriptions};
-use crate::broker::session::{ContentRef, Journal, MemoryBudget, MessageCopy, Session};
-use crate::broker::store::keys::{QueueId, StoredKey};
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
+use crate::broker::session::{
+    ContentRef, Journal, MemoryBudget, Session, SharedQueue, Subscription,
+};
 use crate::codec::TopicFilter;
 use crate::config::{QueueLimits, Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
@@ -162,7 +165,7 @@ impl SharedSubscriptions {
             self.trie.store(Arc::new(trie));
         }
         drop(groups);
-        session.shares().remove(&group);
+        session.shares().remove(&(group as Arc<dyn SharedQueue>));
     }
 }
 
@@ -173,67 +176,6 @@ impl Drop for SharedSubscriptions {
             .get_mut()
             .values()
             .for_each(|group| group.unload());
-    }
-}
-
-/// Returns copies to their shared subscriptions, preserving their order.
-pub(crate) fn return_to_groups(copies: Vec<MessageCopy>) {
-    let mut groups: Vec<(Arc<ShareGroup>, Vec<MessageCopy>)> = Vec::new();
-    for copy in copies {
-        let Some(group) = copy.share.clone() else {
-            continue;
-        };
-        match groups
-            .iter_mut()
-            .find(|(existing, _)| Arc::ptr_eq(existing, &group))
-        {
-            Some((_, copies)) => copies.push(copy),
-            None => groups.push((group, vec![copy])),
-        }
-    }
-    for (group, copies) in groups {
-        group.requeue(copies);
-    }
-}
-
-/// The shared subscriptions of one session.
-#[derive(Debug, Default)]
-pub(crate) struct Memberships {
-    has_groups: AtomicBool,
-    groups: Mutex<Vec<Arc<ShareGroup>>>,
-}
-
-impl Memberships {
-    /// Moves queued messages from the groups to the session, up to its send window. Returns `true`
-    /// if the memory budget stopped it, so that the caller should retry soon.
-    pub(crate) fn pull(&self, session: &Session) -> bool {
-        if !self.has_groups.load(Ordering::Relaxed) {
-            return false;
-        }
-        let groups = self.groups.lock();
-        let mut starved = false;
-        for group in &*groups {
-            starved |= group.pull(session);
-        }
-        starved
-    }
-
-    /// Stops routes from waiting for those groups that have no responsive member.
-    pub(crate) fn release_routes(&self) {
-        let groups = self.groups.lock();
-        groups.iter().for_each(|group| group.release_routes());
-    }
-
-    fn add(&self, group: Arc<ShareGroup>) {
-        let mut groups = self.groups.lock();
-        groups.push(group);
-        self.has_groups.store(true, Ordering::Relaxed);
-    }
-
-    fn remove(&self, group: &Arc<ShareGroup>) {
-        let mut groups = self.groups.lock();
-        groups.retain(|existing| !Arc::ptr_eq(existing, group));
-        self.has_groups.store(!groups.is_empty(), Ordering::Relaxed);
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::*;
 use crate::broker::session::{Journal, NoopJournal, OutboundQueue, Persister, PullLimits};
-use crate::codec::{Publish, TopicName};
+use crate::codec::{Publish, QoS, SubscribeOptions, SubscriptionId, TopicName};
 use crate::config::{QueueLimits, ShareStrategy};
 use crate::metrics::ListenerMetrics;
 

@@ -19,26 +19,25 @@ use parking_lot::Mutex;
 use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 
 use crate::broker::quota::Quota;
-use crate::broker::router::Message;
 
 /// Bytes per [`Reservation`] that are not charged. A session has one for its queue and one for its
 /// buffers.
 pub(crate) const FREE_BYTES: usize = 16 << 10;
 
 /// Messages up to this size are charged in full to each copy, because sharing would save little.
-const SMALL_BYTES: usize = 1 << 10;
+pub(super) const SMALL_BYTES: usize = 1 << 10;
 
 /// A new message counts against its queue's fair share with at most this size, so that a large one
 /// is not dropped because a few others are ahead of it.
-const LARGE_BYTES: usize = 1 << 20;
+pub(super) const LARGE_BYTES: usize = 1 << 20;
 
 /// Per-copy overhead of a larger message.
-const COPY_BYTES: usize = 256;
+pub(super) const COPY_BYTES: usize = 256;
 
 /// The memory budget that the anonymous or the authenticated sessions of one tenant share.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
-    quota: Arc<Quota>,
+    pub(super) quota: Arc<Quota>,
     /// The part of the usage that large packets occupy while they are being received.
     unfinished: AtomicUsize,
     pressure: Pressure,
@@ -73,14 +72,6 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns an empty reservation for a queue.
-    pub(crate) fn queue_reservation(self: &Arc<Self>) -> QueueReservation {
-        QueueReservation {
-            overhead: self.reservation(),
-            referenced: 0,
-        }
-    }
-
     /// Returns whether the budget is exceeded or memory pressure has stopped reading.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.pressure.stops_reading() || self.is_exceeded()
@@ -92,7 +83,7 @@ impl MemoryBudget {
     }
 
     /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
-    fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
+    pub(super) fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
         let max = self.quota.limit();
         let limit = match self.pressure.level() {
             PressureLevel::None => max - max / 4,
@@ -112,8 +103,8 @@ impl MemoryBudget {
 /// One owner's part of a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    budget: Arc<MemoryBudget>,
-    bytes: usize,
+    pub(super) budget: Arc<MemoryBudget>,
+    pub(super) bytes: usize,
     /// The part of `bytes` that belongs to a large packet that is being received.
     unfinished: usize,
 }
@@ -164,7 +155,7 @@ impl Reservation {
     }
 }
 
-const fn charge(bytes: usize) -> usize {
+pub(super) const fn charge(bytes: usize) -> usize {
     bytes.saturating_sub(FREE_BYTES)
 }
 
@@ -172,79 +163,6 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         self.set_unfinished(0);
         self.set(0);
-    }
-}
-
-/// One queue's part of a [`MemoryBudget`].
-#[derive(Debug)]
-pub(crate) struct QueueReservation {
-    /// The per-copy costs.
-    overhead: Reservation,
-    /// Total size of the messages that the queue references.
-    referenced: usize,
-}
-
-impl QueueReservation {
-    /// Reserves memory for a copy of `message`. Returns `None` if the queue has used its fair
-    /// share.
-    #[must_use = "dropping this releases the reserved bytes"]
-    pub(crate) fn try_reserve(&mut self, message: &Message) -> Option<PayloadReservation> {
-        let referenced = self.referenced + message.cost();
-        let (per_copy, content) = split_cost(message);
-        let new = self.overhead.bytes + per_copy;
-        let mut payload_reservation = PayloadReservation::default();
-        if referenced > FREE_BYTES {
-            let extra = charge(new) - charge(self.overhead.bytes);
-            let budget = &self.overhead.budget;
-            let is_only_message = self.referenced == 0;
-            let share = charge(self.referenced + message.cost().min(LARGE_BYTES));
-            let reserve = |content| budget.reserve(extra + content, share, is_only_message);
-            payload_reservation = message.charge.acquire(budget, content, reserve)?;
-        }
-        // `reserve` has already charged the budget.
-        self.overhead.bytes = new;
-        self.referenced = referenced;
-        Some(payload_reservation)
-    }
-
-    /// Reserves memory for a previously accepted copy, ignoring the limit.
-    #[must_use = "dropping this releases the reserved bytes"]
-    pub(crate) fn force_reserve(&mut self, message: &Message) -> PayloadReservation {
-        let (per_copy, content) = split_cost(message);
-        self.referenced += message.cost();
-        self.overhead.set(self.overhead.bytes + per_copy);
-        if self.referenced <= FREE_BYTES {
-            return PayloadReservation::default();
-        }
-        let budget = &self.overhead.budget;
-        let reserve = |content| {
-            budget.quota.add(content);
-            true
-        };
-        let payload_reservation = message.charge.acquire(budget, content, reserve);
-        payload_reservation.unwrap_or_default()
-    }
-
-    /// Releases the per-copy cost of `message`. The payload is released with its
-    /// [`PayloadReservation`].
-    pub(crate) fn release(&mut self, message: &Message) {
-        self.referenced = self.referenced.saturating_sub(message.cost());
-        let remaining = self.overhead.bytes.saturating_sub(split_cost(message).0);
-        self.overhead.set(remaining);
-    }
-
-    /// Releases the per-copy costs of all copies.
-    pub(crate) fn clear(&mut self) {
-        self.referenced = 0;
-        self.overhead.set(0);
-    }
-}
-
-/// Returns the per-copy cost and the shared cost of a message.
-fn split_cost(message: &Message) -> (usize, usize) {
-    match message.cost() {
-        cost if cost <= SMALL_BYTES => (cost, 0),
-        cost => (COPY_BYTES, cost),
     }
 }
 
@@ -267,7 +185,7 @@ struct Charge {
 impl PayloadCharge {
     /// Returns a reference to the charge for `bytes`. Calls `reserve` with `bytes`, or with 0 if
     /// the payload is already charged.
-    fn acquire(
+    pub(super) fn acquire(
         &self,
         budget: &Arc<MemoryBudget>,
         bytes: usize,
@@ -306,6 +224,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::broker::session::QueueReservation;
+    use crate::broker::session::message::Message;
     use crate::codec::Publish;
 
     const KIB: usize = 1024;

@@ -1,5 +1,6 @@
 //! The shared handle to a session's current connection.
 
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -12,9 +13,11 @@ use weida_engine::access::auth::Identity;
 use weida_engine::adapter::clients::Activity;
 use weida_net::TlsClient;
 
-use super::{Session, SessionRecord, WillPublisher};
+use super::{Session, SessionRecord};
 use crate::broker::acl::Permissions;
 use crate::broker::auth::{ClientAddr, ClientLogin};
+use crate::codec::Publish;
+use crate::metrics::ListenerMetrics;
 
 /// The state of one connection that other tasks can access: identity, permissions and a close
 /// signal.
@@ -185,4 +188,16 @@ impl ConnectionHandle {
     pub(super) async fn released(&self) {
         self.released.wait().await;
     }
+}
+
+/// Publishes the wills of closed connections. Implemented by the listener, so that a will takes the
+/// same path as the client's other messages.
+pub(crate) trait WillPublisher: fmt::Debug + Send + Sync {
+    fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish);
+
+    /// Returns whether the wills of durable sessions are published at shutdown.
+    fn publishes_on_shutdown(&self) -> bool;
+
+    /// Returns the metrics that count pending wills.
+    fn metrics(&self) -> &Arc<ListenerMetrics>;
 }

@@ -1,12 +1,13 @@
 //! A session's copy of a published message.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::budget::PayloadReservation;
-use super::journal::CopyKey;
-use super::{ContentRef, Journal, JournalToken};
-use crate::broker::router::{DeliveryTicket, Message, ShareGroup};
-use crate::broker::store::keys::QueueId;
+use super::message::Message;
+use super::stored_key::{QueueId, StoredKey};
+use super::{JournalToken, Session};
+use crate::broker::settlement::DeliveryTicket;
 use crate::codec::{PacketId, QoS, SubscriptionIds};
 
 /// A message queued for one session, with its per-subscriber delivery options.
@@ -24,7 +25,7 @@ pub(crate) struct MessageCopy {
     /// Reports the client's acknowledgement to the waiting route.
     pub(crate) ticket: Option<DeliveryTicket>,
     /// The shared subscription that takes the copy back if the session ends.
-    pub(crate) share: Option<Arc<ShareGroup>>,
+    pub(crate) share: Option<Arc<dyn SharedQueue>>,
     /// The stored queue that holds the copy, if it is persisted.
     pub(crate) queue_id: Option<QueueId>,
     /// The sequence number in `queue_id`. It differs from `seq` while a session that is not durable
@@ -57,18 +58,6 @@ impl MessageCopy {
         self.ticket = self.ticket.take().and_then(DeliveryTicket::into_overdue);
     }
 
-    /// Deletes the copy's row from `journal`, if it has one.
-    pub(crate) fn delete_from(&self, journal: &dyn Journal, pubrec_received: bool) {
-        if let Some(key) = self.key() {
-            let content = if pubrec_received {
-                ContentRef::Released
-            } else {
-                ContentRef::Message(Arc::clone(&self.message))
-            };
-            journal.delete_copy(key, content);
-        }
-    }
-
     /// Returns the copy's key in the store, if it is persisted.
     pub(crate) fn key(&self) -> Option<CopyKey> {
         self.queue_id.map(|queue_id| (queue_id, self.stored_seq))
@@ -82,4 +71,29 @@ pub(crate) struct InFlightCopy {
     pub(crate) packet_id: PacketId,
     /// Whether PUBREC was received, so that PUBREL is next.
     pub(crate) pubrec_received: bool,
+}
+
+/// The key of a stored copy: its queue and its sequence number.
+pub(crate) type CopyKey = (QueueId, u64);
+
+/// A shared subscription, as its members see it.
+pub(crate) trait SharedQueue: Debug + Send + Sync {
+    /// Returns the key of the group's rows in the store.
+    fn store_key(&self) -> StoredKey;
+
+    /// Moves queued messages to a member, up to its send window. Returns `true` if the memory
+    /// budget stopped it.
+    fn pull(&self, session: &Session) -> bool;
+
+    /// Puts a member's unacknowledged copies back at the front of the queue, in order.
+    fn requeue(&self, copies: Vec<MessageCopy>);
+
+    /// Returns whether an in-flight copy is reassigned when its member disconnects.
+    fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool;
+
+    /// Stops routes from waiting for the queue if no member is responsive.
+    fn release_routes(&self);
+
+    /// Counts a copy that cannot be reassigned as dropped.
+    fn count_lost(&self);
 }

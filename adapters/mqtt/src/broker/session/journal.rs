@@ -16,9 +16,12 @@ use tokio::time::Instant;
 use weida_engine::BoxFuture;
 
 use super::MessageCopy;
+use super::copy::CopyKey;
+use super::journal_token::JournalToken;
+use super::message::{ContentLocation, Message};
+use super::stored_key::{QueueId, StoredKey};
+use super::subscriptions::Subscription;
 use crate::broker::auth::ClientLogin;
-use crate::broker::router::{ContentLocation, Message, Subscription};
-use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::codec::{Packet, PacketId, QoS, TopicFilter, TopicName, Will};
 
 /// Persists session changes in order. The default methods store nothing and return committed
@@ -136,9 +139,6 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     fn remove_waiter(&self, _waiter: u64, _registered: JournalToken) {}
 }
 
-/// The key of a stored copy: its queue and its sequence number.
-pub(crate) type CopyKey = (QueueId, u64);
-
 /// The message content that the row of a completed copy refers to.
 #[derive(Debug, Clone)]
 pub(crate) enum ContentRef {
@@ -186,48 +186,6 @@ pub(crate) struct AtomicBatch<'a> {
 impl<'a> AtomicBatch<'a> {
     pub(crate) fn new(guard: Option<RwLockReadGuard<'a, ()>>) -> Self {
         Self { _guard: guard }
-    }
-}
-
-/// Identifies journal changes, so that a caller can wait until they are committed.
-///
-/// It has two independent sequence numbers. Message writes can stall while the store is full, and a
-/// subscriber that connects to drain its queue must not wait behind them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct JournalToken {
-    /// Position among message writes, which publishers wait for.
-    pub(crate) messages: u64,
-    /// Position among session writes, which subscribers wait for.
-    pub(crate) sessions: u64,
-}
-
-impl JournalToken {
-    /// A token that is always committed.
-    pub(crate) const COMMITTED: Self = Self {
-        messages: 0,
-        sessions: 0,
-    };
-
-    pub(crate) const fn message(position: u64) -> Self {
-        Self {
-            messages: position,
-            sessions: 0,
-        }
-    }
-
-    pub(crate) const fn session(position: u64) -> Self {
-        Self {
-            messages: 0,
-            sessions: position,
-        }
-    }
-
-    /// Returns a token that commits when both do.
-    pub(crate) fn max(self, other: Self) -> Self {
-        Self {
-            messages: self.messages.max(other.messages),
-            sessions: self.sessions.max(other.sessions),
-        }
     }
 }
 
@@ -460,5 +418,19 @@ impl Persister {
     /// Deletes a completed copy.
     pub(crate) fn delete_copy(&self, copy: &MessageCopy, pubrec_received: bool) {
         copy.delete_from(&*self.0.journal, pubrec_received);
+    }
+}
+
+impl MessageCopy {
+    /// Deletes the copy's row from `journal`, if it has one.
+    pub(crate) fn delete_from(&self, journal: &dyn Journal, pubrec_received: bool) {
+        if let Some(key) = self.key() {
+            let content = if pubrec_received {
+                ContentRef::Released
+            } else {
+                ContentRef::Message(Arc::clone(&self.message))
+            };
+            journal.delete_copy(key, content);
+        }
     }
 }

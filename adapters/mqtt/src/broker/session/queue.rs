@@ -21,7 +21,7 @@ use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
 use self::lazy_deque::LazyDeque;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
-use super::budget::QueueReservation;
+use super::queue_reservation::QueueReservation;
 use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
 use crate::broker::quota::Quota;
 use crate::codec::{QoS, Version};

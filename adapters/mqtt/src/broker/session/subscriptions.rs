@@ -1,6 +1,9 @@
 //! The topic filters of one session, needed to unsubscribe them when it ends.
 
-use crate::codec::TopicFilter;
+use std::sync::Arc;
+
+use super::Session;
+use crate::codec::{QoS, SubscribeOptions, SubscriptionId, TopicFilter};
 
 /// A topic filter as bytes.
 type SubscriptionKey = Box<[u8]>;
@@ -51,5 +54,22 @@ impl Subscriptions {
 
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = SubscriptionKey> {
         self.filters.drain(..)
+    }
+}
+
+/// One session's subscription to one filter.
+#[derive(Debug, Clone)]
+pub(crate) struct Subscription {
+    pub(crate) session: Arc<Session>,
+    pub(crate) options: SubscribeOptions,
+    pub(crate) id: Option<SubscriptionId>,
+    /// Copies must be checked against the session's ACL rule.
+    pub(crate) filtered: bool,
+}
+
+impl Subscription {
+    /// Returns whether its copies of QoS 1 and 2 messages are persisted.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.options.max_qos != QoS::AtMostOnce && self.session.persister().is_durable()
     }
 }

@@ -20,14 +20,12 @@ use weida_engine::adapter::ClientSession;
 
 use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};
+use super::shares::return_to_groups;
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
     ConnectionHandle, DisconnectRequest, Journal, JournalToken, Persister, Session, SessionSlot,
     SessionSlots, view,
 };
-use crate::broker::router::return_to_groups;
-use crate::broker::store::StoredSession;
-use crate::broker::store::keys::StoredKey;
 
 const STRIPES: usize = 16;
 
@@ -38,8 +36,6 @@ pub(crate) struct SessionTable {
     pub(super) deadlines: Arc<Deadlines>,
     /// Shared by all sessions that are not durable.
     pub(super) transient: Persister,
-    /// The stored queues whose session rows are lost, until their clients connect.
-    pub(crate) ownerless: Mutex<HashMap<StoredKey, StoredSession>>,
     /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
     pub(crate) stores_all_wills: bool,
     /// The connections that were lost with the previous gateway, until their events are published.
@@ -126,7 +122,6 @@ impl SessionTable {
         Self {
             stripes: Default::default(),
             deadlines: Arc::default(),
-            ownerless: Mutex::default(),
             stores_all_wills: false,
             interrupted: Mutex::default(),
             transient: Persister::new(journal, None),

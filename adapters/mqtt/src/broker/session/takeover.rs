@@ -12,15 +12,14 @@ use tracing::info;
 use weida_engine::SessionKey;
 
 use super::connection_handle::ConnectionInfo;
+use super::stored_key::{QueueId, StoredKey};
 use super::table::{EndedSession, OfflineDeadlines, SessionEntry, SessionState};
 use super::will::DisconnectPolicy;
 use super::{
     ConnectionHandle, DisconnectRequest, JournalToken, MemoryBudget, OutboundQueue, Persister,
-    Session, SessionSlot, SessionSlots, SessionTable, TableKey,
+    Session, SessionRouter, SessionSlot, SessionSlots, SessionTable, TableKey,
 };
 use crate::broker::quota::Quota;
-use crate::broker::router::Router;
-use crate::broker::store::keys::{QueueId, StoredKey};
 use crate::config::QueueLimits;
 use crate::metrics::ListenerMetrics;
 
@@ -53,7 +52,7 @@ pub(crate) struct SessionSettings {
     /// The tenant's limit on the queues in the store.
     pub(crate) store_quota: Option<Arc<Quota>>,
     pub(crate) metrics: Arc<ListenerMetrics>,
-    pub(crate) router: Weak<Router>,
+    pub(crate) router: Weak<dyn SessionRouter>,
     /// Whether persistent sessions are written to the store.
     pub(crate) durable: bool,
 }
@@ -335,7 +334,7 @@ impl SessionTable {
             table_key.clone(),
             OutboundQueue::new(settings.queue, metrics, reservation, persister.clone())
                 .with_store_quota(queue_id.and_then(|_| settings.store_quota.clone())),
-            Weak::clone(&settings.router),
+            Some(Weak::clone(&settings.router)),
             Arc::clone(&self.deadlines),
             persister,
             Arc::clone(&settings.budget),

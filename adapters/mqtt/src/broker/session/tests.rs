@@ -12,6 +12,7 @@ use weida_engine::{Principal, SessionKey, SessionRef};
 
 use super::*;
 use crate::broker::auth::ClientAddr;
+use crate::broker::router::Router;
 use crate::codec::{Publish, QoS, TopicName, Will, WillProperties};
 use crate::config::{Limits, QueueLimits};
 use crate::metrics::ListenerMetrics;
@@ -115,7 +116,7 @@ impl Fixture {
                 store_quota: None,
                 slots: SessionSlots::new(crate::broker::quota::Quota::with_limit(1)),
                 metrics: Arc::clone(&self.metrics),
-                router: Arc::downgrade(&self.router),
+                router: Arc::<Router>::downgrade(&self.router),
                 durable: self.durable,
             },
         };

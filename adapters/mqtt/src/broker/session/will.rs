@@ -1,24 +1,11 @@
 //! Will Messages: their delay and their publication.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::ConnectionHandle;
 use crate::codec::{Publish, PublishProperties, Will, WillProperties};
 use crate::metrics::ListenerMetrics;
-
-/// Publishes the wills of closed connections. Implemented by the listener, so that a will takes the
-/// same path as the client's other messages.
-pub(crate) trait WillPublisher: fmt::Debug + Send + Sync {
-    fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish);
-
-    /// Returns whether the wills of durable sessions are published at shutdown.
-    fn publishes_on_shutdown(&self) -> bool;
-
-    /// Returns the metrics that count pending wills.
-    fn metrics(&self) -> &Arc<ListenerMetrics>;
-}
 
 /// The session expiry and will that apply when a connection closes.
 #[derive(Debug, Default)]

@@ -12,8 +12,8 @@ use weida_engine::store::{Batch, Write};
 use super::changes::{Change, Changes, OnDisk, QueuedCopy};
 use super::keys;
 use super::rows::{MessageRow, QueueBody, QueueRow, encode_row};
-use crate::broker::router::{ContentLocation, Message};
 use crate::broker::session::ContentRef;
+use crate::broker::session::message::{ContentLocation, Message};
 use crate::codec::SubscriptionIds;
 
 /// Reference counts of the message rows that several copies share.

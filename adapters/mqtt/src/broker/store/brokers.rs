@@ -13,26 +13,19 @@ use std::sync::Arc;
 
 use weida_engine::store::key_hash;
 
-use super::keys::{self, QueueId, StoredKey};
-use super::load::StoredSession;
+use super::keys;
+use super::load::{BROKER_PRINCIPAL_PREFIX, StoredSession};
 use super::rows::{FilterRow, SessionRow, encode_row};
 use super::writer::{AwaitedBy, StoreWriter};
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{Journal, JournalToken, Persister};
 use crate::codec::TopicFilter;
-
-/// Principal prefix that marks a broker session. No client principal starts with it.
-const BROKER_PRINCIPAL_PREFIX: &str = "broker:";
 
 /// The stored sessions with one broker, and the writer for their rows.
 #[derive(Debug)]
 pub(crate) struct StoredBroker {
     pub(crate) writer: Arc<StoreWriter>,
     pub(crate) sessions: Vec<StoredSession>,
-}
-
-/// Returns the broker's name if the row belongs to a client session with a remote broker.
-pub(super) fn broker_of<'a>(row: &'a SessionRow<'_>) -> Option<&'a str> {
-    row.principal.strip_prefix(BROKER_PRINCIPAL_PREFIX)
 }
 
 impl StoredBroker {

@@ -16,8 +16,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::commit_tracker::{CommitTracker, PendingWakers};
-use super::keys::{self, StoredKey, Table};
-use crate::broker::router::Message;
+use super::keys;
+use super::keys::Table;
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::StoredKey;
 use crate::broker::session::{ContentRef, CopyKey, JournalToken};
 use crate::codec::{QoS, SubscriptionIds};
 

@@ -17,8 +17,8 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::{ComponentContext, StoreError};
 
 use super::batch::BodyRefCounts;
-use super::brokers::{StoredBroker, broker_of};
-use super::load::{LoadedState, LoadedStore};
+use super::brokers::StoredBroker;
+use super::load::{LoadedState, LoadedStore, broker_of};
 use super::writer::StoreWriter;
 
 /// How long a component waits for its predecessor to shut down.

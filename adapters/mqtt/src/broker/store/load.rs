@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -13,19 +14,23 @@ use weida_engine::store::{Batch, KeyRange, Write, key_hash};
 use weida_engine::{Store, StoreError};
 
 use super::batch::BodyRefCounts;
-use super::brokers::broker_of;
-use super::keys::{self, QueueId, StoredKey, Table};
+use super::keys;
+use super::keys::Table;
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
     decode_row, encode_row,
 };
 use super::writer::{StoreWriter, is_out_of_space};
-use crate::broker::router::{ContentLocation, Message};
+use crate::broker::session::message::{ContentLocation, Message};
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
     BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy,
 };
 use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
+
+/// Principal prefix that marks a broker session. No client principal starts with it.
+pub(super) const BROKER_PRINCIPAL_PREFIX: &str = "broker:";
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
@@ -53,6 +58,9 @@ pub(crate) struct LoadedState {
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
 }
+
+/// The stored queues whose session row is lost, shared by all listeners.
+pub(crate) type OwnerlessQueues = Arc<Mutex<HashMap<StoredKey, StoredSession>>>;
 
 /// A retained message, and the client that published it.
 pub(crate) type StoredRetained = (Arc<Message>, Option<Box<PublisherRow<'static>>>);
@@ -535,4 +543,9 @@ impl CopyLoader<'_> {
             .push((BacklogEntry::InMemory(copy), pubrec_received));
         Ok(true)
     }
+}
+
+/// Returns the broker's name if the row belongs to a client session with a remote broker.
+pub(super) fn broker_of<'a>(row: &'a SessionRow<'_>) -> Option<&'a str> {
+    row.principal.strip_prefix(BROKER_PRINCIPAL_PREFIX)
 }

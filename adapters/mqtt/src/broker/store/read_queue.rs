@@ -11,10 +11,11 @@ use weida_engine::store::KeyRange;
 use weida_engine::store::StoreClock;
 use weida_engine::{Store, StoreError};
 
-use super::keys::{self, QueueId};
+use super::keys;
 use super::rows::{MessageRow, QueueBody, QueueRow, decode_row};
-use crate::broker::router::{ContentLocation, Message};
 use crate::broker::session::MessageCopy;
+use crate::broker::session::message::{ContentLocation, Message};
+use crate::broker::session::stored_key::QueueId;
 use crate::codec::{QoS, SubscriptionId};
 
 /// Delay before a failed read is retried.

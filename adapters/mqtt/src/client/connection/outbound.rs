@@ -9,8 +9,8 @@ use tracing::{info, warn};
 use weida_engine::{ConnectionState, DropCause, Outcome, Reason, Refusal};
 
 use super::{BATCH_BYTES, BrokerDriver, CloseReason};
-use crate::broker::router::seconds_left;
 use crate::broker::session::JournalToken;
+use crate::broker::session::message::seconds_left;
 use crate::client::close_reason::describe;
 use crate::client::record::{OutboxItem, StoredOutgoing};
 use crate::codec::{

@@ -11,54 +11,22 @@
 //! Each connection starts again, so a session is unsubscribed even if an UNSUBSCRIBE was lost.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::Context;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::warn;
-use weida_engine::adapter::{Retirement, RetirementProgress};
 
 use super::{BrokerDriver, CloseReason, DRAINED_AFTER};
-use crate::codec::{ClientId, Packet, ReasonCode, TopicFilter};
+use crate::client::retirement::SessionRetirement;
+use crate::codec::{Packet, ReasonCode, TopicFilter};
 
-const DISCONNECTED: &str = "waiting for a connection, because the session may have messages";
 const UNSUBSCRIBING: &str = "unsubscribing";
 const REFUSED: &str =
     "the broker refused to end a subscription; allow that at the broker, and then reconnect";
 const RECEIVING: &str = "receiving the messages that the broker has queued";
 const SENDING: &str = "sending the stored messages of an earlier run";
-
-/// The part that one session has in a retirement.
-pub(in crate::client) struct SessionRetirement {
-    begun: CancellationToken,
-    progress: Arc<RetirementProgress>,
-}
-
-impl SessionRetirement {
-    pub(in crate::client) fn new(
-        retirement: &Retirement,
-        broker: &str,
-        client_id: &ClientId,
-    ) -> Self {
-        let subject = format!("broker {broker}, session {}", client_id.as_str());
-        Self {
-            begun: retirement.token(),
-            progress: retirement.register(subject, DISCONNECTED),
-        }
-    }
-
-    /// Records that the session's state is unknown until the next connection.
-    pub(in crate::client) fn disconnected(&self) {
-        self.progress.set_remaining(Some(DISCONNECTED));
-    }
-
-    /// Records that the session has no subscriptions and no messages.
-    pub(in crate::client) fn drained(&self) {
-        self.progress.set_remaining(None);
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {

@@ -16,7 +16,7 @@ use super::held::HeldValues;
 use super::permissions::AcceptedTopics;
 use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
 use super::resync_backoff::ResyncBackoff;
-use crate::broker::router::seconds_left;
+use crate::broker::session::message::seconds_left;
 use crate::codec::{Publish, QoS, ReasonCode};
 use crate::config::client::BrokerSink;
 use crate::routes::outgoing::{PublishConverter, ReceiverLimits};

@@ -17,7 +17,9 @@ use weida_engine::{
 use super::source::{IngressRoutes, RouteSource};
 use crate::broker::auth::ClientLogin;
 use crate::broker::io::ServerContext;
-use crate::broker::router::{Message, RetainedCursor, Router, WalkStatus};
+use crate::broker::router::{RetainedCursor, Router};
+use crate::broker::session::message::Message;
+use crate::broker::session::replay::WalkStatus;
 use crate::codec::TopicFilter;
 use crate::routes::headers::{MappedProperties, is_routed, remove_reserved};
 use crate::routes::topic::MQTT;

@@ -34,11 +34,11 @@ use weida_engine::{
 
 use self::copies::CopySummary;
 use crate::broker::GroupHandle;
-use crate::broker::router::{
-    FanOutTracker, Message, PublishContext, RetainedQuotaExceeded, Settlement, SettlementStatus,
-    SinkWaker, seconds_left,
-};
+use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
+use crate::broker::session::message::{Message, seconds_left};
 use crate::broker::session::{CommitWaiter, JournalToken, WakeList};
+use crate::broker::settlement::{FanOutTracker, Settlement, SettlementStatus};
+use crate::broker::waiting_sinks::SinkWaker;
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
 use crate::config::{EgressRoute, Listener, QueueFull, ReplyMode};
 use crate::routes::headers::{is_routed, to_reply};

@@ -3,6 +3,7 @@
 //! A trie finds the routes of a topic. A connection opens a [`RouteInput`] to a route when it first
 //! publishes to it, and polls only the inputs that have unfinished messages.
 
+pub(crate) mod events;
 mod route_input;
 
 use std::future::poll_fn;
@@ -16,7 +17,6 @@ use weida_engine::adapter::RouteStats;
 use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
 use self::route_input::{ClientMessage, RouteInput};
-use super::events;
 use super::settle::publish_rejection;
 use crate::broker::io::{
     ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,

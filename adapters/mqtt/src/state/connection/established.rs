@@ -76,7 +76,7 @@ impl Established {
                 }
                 Ok(Event::Disconnect(disconnect))
             }
-            Packet::Auth(auth) => self.peer.check_auth_method(auth),
+            Packet::Auth(auth) => self.peer.check_auth_method(auth).map(Event::Auth),
             Packet::Connect(_) => Err(Violation::SecondConnect),
             Packet::Connack(_) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Pingresp => {
                 Err(Violation::WrongDirection {

@@ -14,11 +14,11 @@ use weida_net::{
 
 use super::{Connection, Event, MIN_READ};
 use crate::client::Broker;
-use crate::client::handler::Connect;
-use crate::client::library::ServerDetails;
+use crate::client::broker::Connect;
 use crate::client::login::{Login, warn_if_expiring};
 use crate::client::notice::ServerNotice;
 use crate::client::reason;
+use crate::client::server_details::ServerDetails;
 use crate::codec::{ClientOp, ControlOp};
 use crate::metrics::BrokerMetrics;
 

@@ -15,8 +15,8 @@ use weida_engine::engine::Ordering;
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi, code};
-use crate::client::library::ServerDetails;
 use crate::client::reason;
+use crate::client::server_details::ServerDetails;
 use crate::codec::{Subject, covers, is_literal, overlap};
 use crate::config::{SourceConfig, Start};
 use crate::state::ConsumerState;

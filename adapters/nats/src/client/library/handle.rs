@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::reader::{IncomingMessage, SubscriptionReader};
+use super::reader::IncomingMessage;
 use crate::client::Broker;
-use crate::codec::{QueueGroup, Subject};
+use crate::codec::Subject;
 
 /// Number of recently denied subjects to keep for pending requests.
 const MAX_DENIALS: usize = 64;
@@ -169,21 +169,8 @@ impl ClientHandle {
         self.0.denials.add(subject);
     }
 
-    /// Subscribes. A denial is reported through the [`EventReceiver`](super::EventReceiver).
-    pub(crate) async fn subscribe(
-        &self,
-        subject: &str,
-        queue: Option<&QueueGroup>,
-    ) -> Result<SubscriptionReader, RequestError> {
-        let client = &self.0.client;
-        let subject = subject.to_owned();
-        let subscribed = match queue {
-            None => client.subscribe(subject).await,
-            Some(queue) => client.queue_subscribe(subject, queue.to_string()).await,
-        };
-        subscribed
-            .map(SubscriptionReader::new)
-            .map_err(|_closed| RequestError::Closed)
+    pub(super) fn client(&self) -> &Client {
+        &self.0.client
     }
 
     /// Flushes all queued operations to the socket.

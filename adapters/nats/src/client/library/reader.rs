@@ -11,8 +11,8 @@ use tokio::task::unconstrained;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::handle::ClientHandle;
-use crate::codec::{HeaderError, HeaderList};
+use super::handle::{ClientHandle, RequestError};
+use crate::codec::{HeaderError, HeaderList, QueueGroup};
 
 /// A subject as async-nats received it.
 pub(crate) use async_nats::Subject as Name;
@@ -186,4 +186,23 @@ fn from_map(map: &HeaderMap) -> Result<HeaderList, HeaderError> {
         }
     }
     Ok(headers)
+}
+
+impl ClientHandle {
+    /// Subscribes. A denial is reported through the [`EventReceiver`](super::EventReceiver).
+    pub(crate) async fn subscribe(
+        &self,
+        subject: &str,
+        queue: Option<&QueueGroup>,
+    ) -> Result<SubscriptionReader, RequestError> {
+        let client = self.client();
+        let subject = subject.to_owned();
+        let subscribed = match queue {
+            None => client.subscribe(subject).await,
+            Some(queue) => client.queue_subscribe(subject, queue.to_string()).await,
+        };
+        subscribed
+            .map(SubscriptionReader::new)
+            .map_err(|_closed| RequestError::Closed)
+    }
 }

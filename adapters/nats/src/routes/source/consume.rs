@@ -18,8 +18,6 @@ use weida_engine::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
-pub(super) use self::max_deliver::is_advisory;
-
 use self::max_deliver::ExhaustedMessages;
 pub(super) use self::poison::PoisonDetector;
 use self::session::ConsumerSession;

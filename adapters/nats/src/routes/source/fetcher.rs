@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 use weida_net::Disconnect;
 
-use super::consume::is_advisory;
+use super::advisory::is_advisory;
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, RequestError,
     ServerNotice, SubscriptionReader, reason, subscribe_denied,

@@ -13,10 +13,9 @@ use tracing::{error, info};
 use weida_engine::adapter::{ComponentContext, ComponentError, Task};
 use weida_engine::config::Bind;
 
-use super::reload::NextSource;
 use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};
 use crate::bridge::metrics::SocketMetrics;
-use crate::bridge::routes::forwarder::Forwarder;
+use crate::bridge::routes::forwarder::{Forwarder, NextSource};
 use crate::bridge::socket_context::SocketContext;
 use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::listen::open_tcp;

@@ -17,11 +17,7 @@
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::timeout;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
@@ -34,51 +30,9 @@ use crate::CurveKey;
 use crate::bridge::ZmqSocket;
 use crate::bridge::config::settings::{Side, SocketRoutes};
 use crate::bridge::listener::gate::SocketGate;
-use crate::bridge::routes::forwarder::SourceForwarder;
-use crate::bridge::routes::sink::output::RouteOutput;
+use crate::bridge::output::RouteOutput;
+use crate::bridge::routes::forwarder::{NextSource, SourceForwarder};
 use crate::bridge::socket_context::SocketContext;
-
-/// How long a reload waits for a socket that is still busy with an earlier reload.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The source that replaces a socket's current one. A later reload overwrites it.
-#[derive(Debug, Default)]
-pub(crate) struct NextSource {
-    source: Mutex<Option<SourceForwarder>>,
-    /// Wakes the socket's task when `source` is set.
-    changed: Notify,
-    /// Wakes the reload when the socket's task has taken `source`.
-    taken: Notify,
-}
-
-impl NextSource {
-    fn set(&self, source: SourceForwarder) {
-        *self.source.lock() = Some(source);
-        self.changed.notify_one();
-    }
-
-    /// Tells the socket's task to stop reading until the next [`set`](Self::set), and waits at most
-    /// [`SWITCH_TIMEOUT`] for it. Unread messages stay in the socket's queues.
-    async fn pause(&self) {
-        // `notify_waiters` stores no permit, so this must exist before the task can take the value.
-        let taken = self.taken.notified();
-        self.set(SourceForwarder::Idle);
-        // The task takes nothing while a replaced source still waits for room in its route. That
-        // must not block the gateway's reload.
-        let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
-    }
-
-    /// Waits for a reload. Cancel safe.
-    pub(crate) async fn take(&self) -> SourceForwarder {
-        loop {
-            if let Some(source) = self.source.lock().take() {
-                self.taken.notify_waiters();
-                return source;
-            }
-            self.changed.notified().await;
-        }
-    }
-}
 
 /// Returns whether `plan` changes anything but the routes, the ACL rules and the allowed keys.
 fn changes_socket_settings<R: SocketRole>(plan: &ReloadPlan<'_, ZmqAdapter<R>>) -> bool {

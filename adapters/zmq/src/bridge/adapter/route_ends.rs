@@ -12,7 +12,7 @@ use weida_engine::{LossDescription, WEIDA, report};
 use crate::bridge::adapter::{SocketRole, ZmqAdapter, burst_bytes};
 use crate::bridge::config::check::{TableChecker, describe_socket, tcp_target};
 use crate::bridge::config::{OnError, Sink, Source};
-use crate::bridge::routes::topic::SYNTAXES;
+use crate::bridge::framing::topic::SYNTAXES;
 use crate::bridge::{FrameLayout, FrameList, SocketPattern};
 
 const NO_ACKS: &str = "ZeroMQ has no acknowledgements";

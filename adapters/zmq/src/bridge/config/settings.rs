@@ -9,11 +9,14 @@ use weida_engine::access::acl::AclRule;
 use weida_engine::config::{AuthMethod, Bind, Limits};
 
 use super::OnError;
-use crate::bridge::routes::cbor::MAX_FRAMES;
-use crate::bridge::routes::source::input::OVERHEAD_BYTES;
+use crate::bridge::framing::cbor::MAX_FRAMES;
 use crate::bridge::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
+
+/// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
+/// message that exceeds `max_message_bytes` by more than this.
+pub(crate) const OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// The settings with which a socket starts. A reload can change only its ACL rules, allowed keys
 /// and connection limits without closing it.

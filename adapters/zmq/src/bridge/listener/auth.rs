@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{ListenerAuth, Side};
-use crate::engine::gate::GatedConnection;
+use crate::engine::gate::{Gate, GatedConnection};
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
 use crate::zmtp::Credentials;
@@ -298,5 +299,41 @@ impl GatedConnection for PeerAuthenticator {
 impl Drop for PeerAuthenticator {
     fn drop(&mut self) {
         self.gate.leave(self.number);
+    }
+}
+
+impl Gate for SocketGate {
+    fn accept_delay(&self) -> Option<Duration> {
+        self.admission.accept_delay()
+    }
+
+    fn admit(self: Arc<Self>, remote: Option<SocketAddr>) -> Option<Box<dyn GatedConnection>> {
+        let permit = self
+            .admission
+            .admit(remote.map(|remote| remote.ip()))
+            .ok()?;
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        Some(Box::new(PeerAuthenticator::new(
+            self, number, remote, permit,
+        )))
+    }
+}
+
+impl SocketGate {
+    /// Looks up the permissions of a peer, and updates them on each reload until [`leave`] is
+    /// called.
+    ///
+    /// [`leave`]: Self::leave
+    pub(crate) fn enter(
+        &self,
+        connection: &PeerAuthenticator,
+        identity: Identity,
+    ) -> Arc<PeerLogin> {
+        let mut state = self.state.lock();
+        let permissions = self.resolve(&state.acl, &identity);
+        let login = PeerLogin::new(Some(identity), permissions, Arc::clone(&connection.end));
+        let entry = (Arc::clone(&login), Arc::clone(&connection.permit));
+        state.peers.insert(connection.number, entry);
+        login
     }
 }

@@ -4,10 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::sync::CancellationToken;
 use weida_engine::SessionRef;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad};
 
-use crate::bridge::socket_context::PeerSession;
+use super::gate::PeerLogin;
+use crate::bridge::framing::routing_id::RoutingId;
 use crate::core::PeerKey;
 use crate::engine::SharedSocket;
 
@@ -59,4 +61,17 @@ impl fmt::Debug for PeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("PeerClient").field(&self.key).finish()
     }
+}
+
+/// The session and permissions of one connection.
+#[derive(Debug)]
+pub(crate) struct PeerSession {
+    /// The session as shown in logs and the admin API.
+    pub(crate) session: Arc<SessionRef>,
+    /// The routing ID that the peer announced.
+    pub(crate) routing_id: Option<RoutingId>,
+    /// Cancelled when the connection ends.
+    pub(crate) disconnected: CancellationToken,
+    pub(crate) activity: Activity,
+    pub(crate) login: Arc<PeerLogin>,
 }

@@ -9,7 +9,6 @@
 //! | PUB | Nothing. Each subscription is checked later. |
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -26,13 +25,11 @@ use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Pressure, Principal, Rejection};
 
 use super::acl::Permissions;
-use super::auth::PeerAuthenticator;
 use crate::CurveKey;
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{ListenerAuth, Side, SocketSettings};
 use crate::bridge::metrics::{RejectReason, SocketMetrics};
 use crate::engine::SharedSocket;
-use crate::engine::gate::{Gate, GatedConnection};
 use crate::message::PeerInfo;
 
 /// Minimum interval between two warnings about peers without an ACL rule.
@@ -50,15 +47,15 @@ pub(crate) struct SocketGate {
     pub(crate) allowed_keys: Arc<RwLock<Option<BTreeSet<CurveKey>>>>,
     cx: Weak<Mutex<ComponentContext>>,
     metrics: Arc<SocketMetrics>,
-    next_number: AtomicU64,
-    state: Mutex<GateState>,
+    pub(super) next_number: AtomicU64,
+    pub(super) state: Mutex<GateState>,
 }
 
 /// One lock covers the rules and the peers, so that no login misses a reload.
 #[derive(Debug)]
-struct GateState {
-    acl: Vec<AclRule>,
-    peers: HashMap<u64, (Arc<PeerLogin>, Arc<Permit>)>,
+pub(super) struct GateState {
+    pub(super) acl: Vec<AclRule>,
+    pub(super) peers: HashMap<u64, (Arc<PeerLogin>, Arc<Permit>)>,
     last_warning: Option<Instant>,
 }
 
@@ -202,7 +199,7 @@ impl SocketGate {
         }
     }
 
-    fn resolve(&self, acl: &[AclRule], identity: &Identity) -> Permissions {
+    pub(super) fn resolve(&self, acl: &[AclRule], identity: &Identity) -> Permissions {
         let settings = &self.settings;
         Permissions::resolve(acl, &settings.name, settings.tenant.as_deref(), identity)
     }
@@ -218,23 +215,6 @@ impl SocketGate {
             Push | Dealer | Req => receives == Coverage::All,
             Pair => permissions.may_publish_all() && receives == Coverage::All,
         }
-    }
-
-    /// Looks up the permissions of a peer, and updates them on each reload until [`leave`] is
-    /// called.
-    ///
-    /// [`leave`]: Self::leave
-    pub(crate) fn enter(
-        &self,
-        connection: &PeerAuthenticator,
-        identity: Identity,
-    ) -> Arc<PeerLogin> {
-        let mut state = self.state.lock();
-        let permissions = self.resolve(&state.acl, &identity);
-        let login = PeerLogin::new(Some(identity), permissions, Arc::clone(&connection.end));
-        let entry = (Arc::clone(&login), Arc::clone(&connection.permit));
-        state.peers.insert(connection.number, entry);
-        login
     }
 
     /// Returns whether a principal has all the peers that it may have. A quarter of them, and so of
@@ -271,22 +251,5 @@ impl SocketGate {
         if let Some(cx) = self.cx.upgrade() {
             cx.lock().record_rejection(rejection);
         }
-    }
-}
-
-impl Gate for SocketGate {
-    fn accept_delay(&self) -> Option<Duration> {
-        self.admission.accept_delay()
-    }
-
-    fn admit(self: Arc<Self>, remote: Option<SocketAddr>) -> Option<Box<dyn GatedConnection>> {
-        let permit = self
-            .admission
-            .admit(remote.map(|remote| remote.ip()))
-            .ok()?;
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        Some(Box::new(PeerAuthenticator::new(
-            self, number, remote, permit,
-        )))
     }
 }

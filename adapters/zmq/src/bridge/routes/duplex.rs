@@ -11,8 +11,8 @@
 
 use weida_engine::Outcome;
 
-use super::sink::output::RouteOutputs;
 use crate::bridge::BATCH_MESSAGES;
+use crate::bridge::output::RouteOutputs;
 use crate::bridge::socket_context::SocketContext;
 
 /// Sends each delivery to the peer that its first frame names. A message for an absent or stalled

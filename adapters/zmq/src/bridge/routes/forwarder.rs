@@ -3,8 +3,11 @@
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use weida_engine::RouteTableError;
@@ -12,7 +15,6 @@ use weida_engine::adapter::ComponentContext;
 
 use super::duplex::send_routed;
 use super::sink::dealer::DealerSink;
-use super::sink::output::{RouteOutput, RouteOutputs};
 use super::sink::publish::PubSink;
 use super::sink::push::PushSink;
 use super::sink::subscriptions::SubscriptionTable;
@@ -21,9 +23,12 @@ use super::source::pull::PullSource;
 use super::source::router::RouterSource;
 use super::source::subscribe::SubSource;
 use crate::bridge::SocketPattern;
-use crate::bridge::adapter::reload::NextSource;
 use crate::bridge::config::settings::{SinkRoute, SocketRoutes};
+use crate::bridge::output::{RouteOutput, RouteOutputs};
 use crate::bridge::socket_context::SocketContext;
+
+/// How long a reload waits for a socket that is still busy with an earlier reload.
+pub(crate) const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Forwards messages between a socket and its routes.
 #[derive(Debug)]
@@ -211,6 +216,45 @@ impl SourceForwarder {
             Self::Router(source) => source.run(stop, drain_deadline).await,
         }
         None
+    }
+}
+
+/// The source that replaces a socket's current one. A later reload overwrites it.
+#[derive(Debug, Default)]
+pub(crate) struct NextSource {
+    pub(crate) source: Mutex<Option<SourceForwarder>>,
+    /// Wakes the socket's task when `source` is set.
+    changed: Notify,
+    /// Wakes the reload when the socket's task has taken `source`.
+    taken: Notify,
+}
+
+impl NextSource {
+    pub(crate) fn set(&self, source: SourceForwarder) {
+        *self.source.lock() = Some(source);
+        self.changed.notify_one();
+    }
+
+    /// Tells the socket's task to stop reading until the next [`set`](Self::set), and waits at most
+    /// [`SWITCH_TIMEOUT`] for it. Unread messages stay in the socket's queues.
+    pub(crate) async fn pause(&self) {
+        // `notify_waiters` stores no permit, so this must exist before the task can take the value.
+        let taken = self.taken.notified();
+        self.set(SourceForwarder::Idle);
+        // The task takes nothing while a replaced source still waits for room in its route. That
+        // must not block the gateway's reload.
+        let _: Result<(), _> = timeout(SWITCH_TIMEOUT, taken).await;
+    }
+
+    /// Waits for a reload. Cancel safe.
+    pub(crate) async fn take(&self) -> SourceForwarder {
+        loop {
+            if let Some(source) = self.source.lock().take() {
+                self.taken.notify_waiters();
+                return source;
+            }
+            self.changed.notified().await;
+        }
     }
 }
 

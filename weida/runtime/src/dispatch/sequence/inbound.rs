@@ -13,7 +13,7 @@ use super::deferred::{DeferredMessage, DeferredMessages, LAST_POSITION};
 use super::release::{Releaser, ScopeQueues};
 use super::reorder::ReorderBuffer;
 use crate::dispatch::ServedConnection;
-use crate::dispatch::data::deliver_by_path;
+use crate::dispatch::by_path::deliver_by_path;
 use crate::exec::poll_once;
 use crate::scopes::ScopeTable;
 use crate::transfer::{Gap, IncomingTransfer};

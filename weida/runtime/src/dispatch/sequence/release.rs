@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::reorder::{Released, ReorderBuffer};
 use crate::dispatch::ServedConnection;
-use crate::dispatch::data::deliver_by_path;
+use crate::dispatch::by_path::deliver_by_path;
 use crate::dispatch::delivery::PendingDelivery;
 use crate::transfer::IncomingTransfer;
 

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use weida_core::{CloseReason, Limits};
 
+use super::close::{LinkClose, Side};
 use super::pipe::{Pipe, PipeReader, PipeWriter, pipe};
 use crate::link::{CloseCause, OpenError};
 
@@ -46,39 +47,6 @@ struct OpenPipes {
     /// Length at which dropped pipes are removed. Sweeping lazily avoids taking the lock whenever a
     /// stream ends.
     sweep_at: usize,
-}
-
-/// One of the two ends of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
-    Client,
-    Server,
-}
-
-impl Side {
-    pub(super) fn other(self) -> Self {
-        match self {
-            Self::Client => Self::Server,
-            Self::Server => Self::Client,
-        }
-    }
-}
-
-/// The side that closed a link, and its reason.
-#[derive(Clone, Debug)]
-pub(super) struct LinkClose {
-    by: Side,
-    reason: Option<CloseReason>,
-}
-
-impl LinkClose {
-    pub(super) fn cause_for(&self, side: Side) -> CloseCause {
-        if self.by == side {
-            CloseCause::Local
-        } else {
-            CloseCause::Peer(self.reason.clone())
-        }
-    }
 }
 
 /// A stream that the other end opened.

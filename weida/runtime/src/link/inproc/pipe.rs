@@ -13,9 +13,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::ReadBuf;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::link::{LinkClose, Side};
+use super::close::{LinkClose, Side};
 use crate::exec::unlock_and_wake;
-use crate::link::halves::{RecvError, SendError};
+use crate::link::error::{RecvError, SendError};
 
 /// Maximum number of unread chunks per stream.
 const MAX_CHUNKS: usize = 1024;

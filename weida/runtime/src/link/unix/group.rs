@@ -19,17 +19,20 @@ use weida_core::LocalPrincipal;
 use weida_protocol::local::GroupToken;
 
 use super::connect::ControlSocket;
-use super::recv::UnixRecv;
-use super::send::UnixSend;
 use super::socket::LazyUnixSocket;
-use super::stream_socket::StreamSocket;
 use crate::link::CloseCause;
 use crate::shared::RuntimeShared;
 
 mod groups;
 mod outbound;
 mod parked;
+pub(super) mod recv;
+pub(super) mod send;
+pub(super) mod stream_socket;
 
+use self::recv::UnixRecv;
+use self::send::UnixSend;
+use self::stream_socket::StreamSocket;
 pub(crate) use groups::GroupTable;
 
 /// A cloneable handle to a socket group.

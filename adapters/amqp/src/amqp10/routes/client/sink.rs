@@ -15,11 +15,11 @@ use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
     HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
-use weida_net::percent_encode;
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
 use super::{ServeEnd, link_ended, remove_commands};
+use crate::amqp10::client::address::address_of;
 use crate::amqp10::client::{BrokerConnection, ClientError, LinkRequest, Product};
 use crate::amqp10::codec::{Condition, DeliveryState, Message, Value};
 use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
@@ -545,23 +545,6 @@ impl SendingLink<'_> {
         }
         self.writer.serial_remaining = SERIAL_MESSAGES;
         Ok(ServeEnd::Interrupted)
-    }
-}
-
-/// Returns the address of a queue at RabbitMQ 4.
-pub(crate) fn rabbitmq_queue_address(queue: &str) -> String {
-    address_of("/queues/{subject}", queue)
-}
-
-/// Returns the address for a message with this subject, which is percent-encoded.
-fn address_of(template: &str, subject: &str) -> String {
-    if !template.contains(SUBJECT) {
-        return template.to_owned();
-    }
-    let address = template.replace(SUBJECT, &percent_encode(subject));
-    match subject {
-        "" => address.trim_end_matches('/').to_owned(),
-        _ => address,
     }
 }
 

@@ -1,5 +1,7 @@
 //! The source for an address at an AMQP 1.0 broker.
 
+mod receiving_link;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +12,7 @@ use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
 use weida_engine::{ComponentContext, ConnectionState, RouteTableError, SessionRef, SourceHandle};
 
-use super::receiving_link::ReceivingLink;
+use self::receiving_link::ReceivingLink;
 use super::reserved::reply_node;
 use super::streams::{StreamKind, refuses_start};
 use super::subscriptions::{is_exchange, link_name, may_be_topic};

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::paging::PageLoad;
-use crate::broker::router::{RetainedReplays, return_to_groups};
-use crate::broker::session::{InFlightCopy, MessageCopy, Session};
+use crate::broker::session::replay::RetainedReplays;
+use crate::broker::session::{InFlightCopy, MessageCopy, Session, return_to_groups};
 use crate::codec::{PacketId, QoS, ReasonCode};
 
 /// Messages between the session's queue and the client.

@@ -12,7 +12,8 @@ use super::super::handler::{DispatchResult, PublishHandler, PublishHandlerFactor
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
-use crate::broker::router::{Message, PublishContext, RetainedQuotaExceeded};
+use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
+use crate::broker::session::message::Message;
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,

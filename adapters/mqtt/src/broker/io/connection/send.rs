@@ -10,7 +10,7 @@ use tracing::debug;
 
 use super::super::handler::PublishHandlerFactory;
 use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
-use crate::broker::router::seconds_left;
+use crate::broker::session::message::seconds_left;
 use crate::broker::session::{InFlightCopy, JournalToken, MessageCopy, PullLimits, StoreHealth};
 use crate::codec::{Ack, Packet, PacketId, PublishRef, QoS, ReasonCode};
 use crate::metrics::{CloseCause, PublishResult};
@@ -125,7 +125,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         // If this part of the retained messages had no match, yield before scanning the next part.
         let retained = self.server.router.retained();
-        self.should_yield |= self.outgoing.replays.advance(retained, self.now);
+        self.should_yield |= retained.replay(&mut self.outgoing.replays, self.now);
     }
 
     fn free_window(&self) -> usize {

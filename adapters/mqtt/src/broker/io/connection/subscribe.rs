@@ -11,7 +11,8 @@ use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::{CloseReason, ConnectionDriver};
 use crate::broker::acl::SubscribeAccess;
-use crate::broker::router;
+use crate::broker::router::TooManySubscriptions;
+use crate::broker::session;
 use crate::broker::session::JournalToken;
 use crate::codec::{
     AckProperties, Packet, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeProperties,
@@ -153,7 +154,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if subscriptions.len() >= FEW_FILTERS {
             max_total -= max_total / 4;
         }
-        let entry = router::Subscription {
+        let entry = session::Subscription {
             session: Arc::clone(&self.session),
             options,
             id: properties.subscription_id,
@@ -164,9 +165,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .server
             .router
             .subscribe(filter, entry.clone(), max_total)
-            .map_err(|router::TooManySubscriptions| {
-                (ReasonCode::QuotaExceeded, RejectionCause::Limit)
-            })?;
+            .map_err(|TooManySubscriptions| (ReasonCode::QuotaExceeded, RejectionCause::Limit))?;
         subscriptions.insert(filter);
         let token = self.session.persister().save_subscription(filter, &entry);
         *commit = token.max(*commit);

@@ -8,11 +8,13 @@ use parking_lot::Mutex;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
 use super::{ShareQueue, ShareSettings};
-use crate::broker::router::{
-    DeliveryTicket, FanOutTracker, Message, PublishContext, QueueOutcome, Recipient, Subscription,
+use crate::broker::router::PublishContext;
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
+use crate::broker::session::{
+    JournalToken, MessageCopy, Persister, Session, SharedQueue, Subscription,
 };
-use crate::broker::session::{JournalToken, MessageCopy, Persister, Session};
-use crate::broker::store::keys::{QueueId, StoredKey};
+use crate::broker::settlement::{DeliveryTicket, FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::{Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
@@ -99,11 +101,6 @@ impl ShareGroup {
         &self.pattern
     }
 
-    /// Returns the key of the group's rows in the store.
-    pub(in crate::broker) const fn store_key(&self) -> StoredKey {
-        self.store_key
-    }
-
     /// Returns whether the group's queue is persisted.
     pub(in crate::broker::router) fn is_durable(&self) -> bool {
         has_durable_member(&self.state.lock())
@@ -121,7 +118,7 @@ impl ShareGroup {
     fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
         let qos = message.publish().qos;
         MessageCopy {
-            share: Some(Arc::clone(self)),
+            share: Some(Arc::<Self>::clone(self)),
             queue_id: Some(QueueId::Shared(self.store_key)),
             stored_seq: seq,
             seq,
@@ -226,14 +223,6 @@ impl ShareGroup {
         (dispatch, commit)
     }
 
-    /// Stops routes from waiting for the queue if no member is responsive.
-    pub(super) fn release_routes(&self) {
-        let mut state = self.state.lock();
-        if !state.queue.is_empty() && !state.has_responsive_member() {
-            state.queue.mark_overdue();
-        }
-    }
-
     /// Gives a message to a member, or queues it.
     fn assign_or_queue(
         self: &Arc<Self>,
@@ -245,7 +234,7 @@ impl ShareGroup {
         let qos = message.publish().qos;
         let mut copy = MessageCopy {
             ticket,
-            share: Some(Arc::clone(self)),
+            share: Some(Arc::<Self>::clone(self)),
             ..MessageCopy::new(Arc::clone(message), qos)
         };
         let first = self.first_candidate(state, message, context.origin);
@@ -304,63 +293,6 @@ impl ShareGroup {
         (dispatch, commit)
     }
 
-    /// Moves queued messages to a member, up to its send window. Returns `true` if the memory
-    /// budget stopped it.
-    pub(super) fn pull(&self, session: &Session) -> bool {
-        if !self.has_queued.load(Ordering::Acquire) {
-            return false;
-        }
-        let mut state = self.state.lock();
-        let number = session.number();
-        let found = state
-            .members
-            .iter()
-            .position(|member| member.session.number() == number);
-        let Some(index) = found else { return false };
-        let member = state.members[index].clone();
-        // Messages for which the member is ineligible keep their position.
-        let mut skipped = Vec::new();
-        let mut starved = false;
-        while skipped.len() < MAX_SKIPPED
-            && let Some(copy) = state.queue.pop_front()
-        {
-            match member.offer(copy, Readiness::Now) {
-                Ok(_) => {}
-                Err(copy) if member.is_eligible(&copy) => {
-                    starved = member.is_ready(&copy, Readiness::Now);
-                    state.queue.put_back(copy);
-                    break;
-                }
-                Err(copy) => skipped.push(copy),
-            }
-        }
-        for copy in skipped.into_iter().rev() {
-            state.queue.put_back(copy);
-        }
-        self.update_has_queued(&state);
-        if !state.queue.is_congested() && std::mem::take(&mut state.is_route_waiting) {
-            session.notify_routes();
-        }
-        starved
-    }
-
-    /// Puts a member's unacknowledged copies back at the front of the queue, in order.
-    pub(crate) fn requeue(&self, copies: Vec<MessageCopy>) {
-        let mut state = self.state.lock();
-        let durable = has_durable_member(&state);
-        for copy in copies.into_iter().rev() {
-            state.queue.push_front(copy, durable);
-        }
-        self.drain_queue(&mut state);
-        drop(state);
-        self.release_routes();
-    }
-
-    /// Returns whether an in-flight copy is reassigned when its member disconnects.
-    pub(crate) fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
-        self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
-    }
-
     /// Drops the members and the queued messages, which have references to the group. Their rows
     /// stay in the store.
     pub(super) fn unload(&self) {
@@ -369,11 +301,6 @@ impl ShareGroup {
         while state.queue.pop_front().is_some() {}
         drop(state);
         drop(members);
-    }
-
-    /// Counts a copy that cannot be reassigned as dropped.
-    pub(crate) fn count_lost(&self) {
-        self.state.lock().queue.count_lost();
     }
 
     /// Assigns queued messages to members that have space.
@@ -426,6 +353,76 @@ impl ShareGroup {
     fn update_has_queued(&self, state: &ShareState) {
         self.has_queued
             .store(!state.queue.is_empty(), Ordering::Release);
+    }
+}
+
+impl SharedQueue for ShareGroup {
+    fn store_key(&self) -> StoredKey {
+        self.store_key
+    }
+
+    fn pull(&self, session: &Session) -> bool {
+        if !self.has_queued.load(Ordering::Acquire) {
+            return false;
+        }
+        let mut state = self.state.lock();
+        let number = session.number();
+        let found = state
+            .members
+            .iter()
+            .position(|member| member.session.number() == number);
+        let Some(index) = found else { return false };
+        let member = state.members[index].clone();
+        // Messages for which the member is ineligible keep their position.
+        let mut skipped = Vec::new();
+        let mut starved = false;
+        while skipped.len() < MAX_SKIPPED
+            && let Some(copy) = state.queue.pop_front()
+        {
+            match member.offer(copy, Readiness::Now) {
+                Ok(_) => {}
+                Err(copy) if member.is_eligible(&copy) => {
+                    starved = member.is_ready(&copy, Readiness::Now);
+                    state.queue.put_back(copy);
+                    break;
+                }
+                Err(copy) => skipped.push(copy),
+            }
+        }
+        for copy in skipped.into_iter().rev() {
+            state.queue.put_back(copy);
+        }
+        self.update_has_queued(&state);
+        if !state.queue.is_congested() && std::mem::take(&mut state.is_route_waiting) {
+            session.notify_routes();
+        }
+        starved
+    }
+
+    fn requeue(&self, copies: Vec<MessageCopy>) {
+        let mut state = self.state.lock();
+        let durable = has_durable_member(&state);
+        for copy in copies.into_iter().rev() {
+            state.queue.push_front(copy, durable);
+        }
+        self.drain_queue(&mut state);
+        drop(state);
+        self.release_routes();
+    }
+
+    fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
+        self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
+    }
+
+    fn release_routes(&self) {
+        let mut state = self.state.lock();
+        if !state.queue.is_empty() && !state.has_responsive_member() {
+            state.queue.mark_overdue();
+        }
+    }
+
+    fn count_lost(&self) {
+        self.state.lock().queue.count_lost();
     }
 }
 

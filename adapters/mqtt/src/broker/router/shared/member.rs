@@ -1,7 +1,8 @@
 //! Eligibility of a shared subscription's members for a message.
 
-use crate::broker::router::Subscription;
-use crate::broker::session::{JournalToken, MessageCopy, OutboundQueue, ReceiverLimits};
+use crate::broker::session::{
+    JournalToken, MessageCopy, OutboundQueue, ReceiverLimits, Subscription,
+};
 use crate::codec::{Encoder, PacketId, PublishRef, QoS, SubscriptionIds};
 
 /// The readiness that a member needs in order to receive a message.

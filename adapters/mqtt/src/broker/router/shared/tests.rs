@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
 use std::task::{Wake, Waker};
 
 use tokio_util::sync::CancellationToken;
@@ -12,8 +13,11 @@ use weida_engine::{MemoryStore, Store};
 use super::*;
 use crate::broker::router::tests::{publish, router_with, session, share_settings, subscribe};
 use crate::broker::router::{PublishContext, Router, test_message};
-use crate::broker::session::{Persister, PullLimits, ReceiverLimits};
-use crate::broker::store::keys::{QueueId, Table};
+use crate::broker::session::stored_key::QueueId;
+use crate::broker::session::{
+    MessageCopy, Persister, PullLimits, ReceiverLimits, return_to_groups,
+};
+use crate::broker::store::keys::Table;
 use crate::broker::store::lease_listeners;
 use crate::codec::{QoS, Version};
 

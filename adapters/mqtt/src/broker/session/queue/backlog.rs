@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::MessageCopy;
 use super::lazy_deque::LazyDeque;
-use crate::broker::router::ContentLocation;
+use crate::broker::session::message::ContentLocation;
 
 /// Maximum size of one read from the store, unless a single copy is larger.
 const READ_BYTES: usize = 256 << 10;

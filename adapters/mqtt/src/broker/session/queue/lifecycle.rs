@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::lazy_deque::LazyDeque;
 use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
-use crate::broker::router::ShareGroup;
+use crate::broker::session::copy::SharedQueue;
 use crate::codec::QoS;
 use crate::state::OutboundWindow;
 
@@ -96,7 +96,7 @@ impl OutboundQueue {
     #[must_use = "the copies must be returned to their groups"]
     pub(crate) fn link_shared(
         &mut self,
-        owner: impl Fn(&MessageCopy) -> Option<Arc<ShareGroup>>,
+        owner: impl Fn(&MessageCopy) -> Option<Arc<dyn SharedQueue>>,
     ) -> Vec<MessageCopy> {
         for in_flight in &mut *self.unfinished {
             in_flight.copy.share = owner(&in_flight.copy);
@@ -275,7 +275,7 @@ impl OutboundQueue {
 pub(crate) struct ClosedQueue {
     reassigned: Vec<MessageCopy>,
     /// The shared subscription of each copy that cannot be reassigned.
-    lost: Vec<Arc<ShareGroup>>,
+    lost: Vec<Arc<dyn SharedQueue>>,
     /// Dropping these unblocks their publishers.
     blocked: VecDeque<(MessageCopy, BlockedCopy)>,
 }

@@ -5,7 +5,7 @@
 //! applies none: when its queue is full, the copy is rejected and stays with the route.
 
 use super::{ClientState, EnqueueResult, JournalToken, MessageCopy, OutboundQueue, PushResult};
-use crate::broker::router::{FanOutTracker, QueueOutcome, Recipient};
+use crate::broker::settlement::{FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::QoS;
 use crate::config::QueueFull;
 

@@ -1,8 +1,9 @@
 //! Tests of the outbound queue's limits and overflow policies.
 
 use super::*;
-use crate::broker::router::{Message, test_message};
+use crate::broker::router::test_message;
 use crate::broker::session::MemoryBudget;
+use crate::broker::session::message::Message;
 
 fn outbound(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
     let metrics = Arc::new(ListenerMetrics::default());
@@ -391,7 +392,7 @@ fn durable_queue(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
 fn stored_copy(seq: u64) -> MessageCopy {
     let copy = copy(QoS::AtLeastOnce, &seq.to_string());
     copy.message
-        .store_as(|| crate::broker::router::ContentLocation::Inline);
+        .store_as(|| crate::broker::session::message::ContentLocation::Inline);
     MessageCopy {
         seq,
         queue_id: Some(QUEUE_ID),

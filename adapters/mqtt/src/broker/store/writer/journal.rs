@@ -9,15 +9,16 @@ use std::time::Duration;
 use weida_engine::BoxFuture;
 
 use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
-use crate::broker::router::{Message, Subscription};
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
     AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, RetainedChange,
-    SessionRecord, StoreHealth, will_to_publish,
+    SessionRecord, StoreHealth, Subscription, will_to_publish,
 };
 use crate::broker::store::batch::message_row;
 use crate::broker::store::changes::QueuedCopy;
 use crate::broker::store::commit_tracker::PendingWakers;
-use crate::broker::store::keys::{self, QueueId, StoredKey};
+use crate::broker::store::keys;
 use crate::broker::store::read_queue::read_copies;
 use crate::broker::store::rows::{
     FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row,

@@ -6,9 +6,11 @@ use weida_engine::store::KeyRange;
 
 use super::tests::{Fault, FaultyStore, is_committed, writer_on};
 use super::*;
-use crate::broker::router::{Message, test_message};
+use crate::broker::router::test_message;
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{ContentRef, CopyKey, Journal, MessageCopy};
-use crate::broker::store::keys::{QueueId, StoredKey, Table, number_of, queued};
+use crate::broker::store::keys::{Table, number_of, queued};
 use crate::broker::store::rows::{MessageRow, QueueBody, QueueRow, decode_row};
 use crate::codec::QoS;
 

@@ -6,9 +6,11 @@ use weida_engine::store::KeyRange;
 use weida_engine::{BoxFuture, CommitToken, MemoryStore};
 
 use super::*;
-use crate::broker::router::{Message, test_message};
+use crate::broker::router::test_message;
+use crate::broker::session::message::Message;
+use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{CommitWaiter, ContentRef, Journal, MessageCopy, StoreHealth};
-use crate::broker::store::keys::{QueueId, StoredKey, Table};
+use crate::broker::store::keys::Table;
 use crate::codec::QoS;
 
 const SESSION_A: QueueId = QueueId::Session(StoredKey([1; 16]));

@@ -2,7 +2,7 @@
 
 use weida_engine::{DropCause, Outcome, Refusal};
 
-use crate::broker::router::{QueueOutcomes, SettlementStatus};
+use crate::broker::settlement::{QueueOutcomes, SettlementStatus};
 
 /// The placement of a message's copies in subscriber queues.
 #[derive(Debug, Clone, Copy, Default)]

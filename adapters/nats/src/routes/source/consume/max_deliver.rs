@@ -16,13 +16,13 @@ use crate::client::{
     SubscriptionReader, consumer_state, get_message, next_message,
 };
 use crate::codec::{QueueGroup, Subject, matches};
+use crate::routes::source::advisory::ADVISORIES;
 use crate::state::{ConsumerState, PendingAcks};
 
 /// Maximum number of messages that a scan finds.
 const MAX_SCANNED: usize = 4096;
 /// Maximum number of tracked sequences.
 const MAX_SEQUENCES: usize = 65_536;
-const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
 
 /// The exhausted messages that have yet to be fetched from the stream.
 #[derive(Debug, Default)]
@@ -142,10 +142,6 @@ pub(super) async fn subscribe(
     let subject = format!("{ADVISORIES}{}.{}", bound.stream, bound.name);
     let group = QueueGroup::parse("weida-gateway").ok();
     client.subscribe(&subject, group.as_ref()).await
-}
-
-pub(in crate::routes) fn is_advisory(subject: &str) -> bool {
-    subject.starts_with(ADVISORIES)
 }
 
 /// A search for exhausted messages whose advisory was missed.

@@ -22,10 +22,10 @@ use weida_engine::{
     Completer, Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
 };
 
-use super::output::RouteOutputs;
 use crate::bridge::config::settings::SinkRoute;
-use crate::bridge::routes::cbor::MAX_FRAMES;
-use crate::bridge::routes::reply_envelope;
+use crate::bridge::framing::cbor::MAX_FRAMES;
+use crate::bridge::framing::reply_envelope;
+use crate::bridge::output::RouteOutputs;
 use crate::bridge::socket_context::SocketContext;
 use crate::error::Error;
 use crate::message::Message;

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use weida_engine::{Delivery, DropCause, Outcome, RouteId};
 
-use super::output::RouteOutputs;
 use super::subscriptions::SubscriptionTable;
 use crate::bridge::BATCH_MESSAGES;
+use crate::bridge::framing::frames::FEED_HEADER;
 use crate::bridge::listener::gate::PeerLogin;
 use crate::bridge::metrics::RejectReason;
-use crate::bridge::routes::frames::FEED_HEADER;
+use crate::bridge::output::RouteOutputs;
 use crate::bridge::socket_context::SocketContext;
 use crate::core::{PeerKey, PublishCounts, Received};
 use crate::error::Error;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use weida_engine::{DeliveryId, Outcome, Refusal};
 
-use super::output::RouteOutputs;
 use crate::bridge::BATCH_MESSAGES;
+use crate::bridge::output::RouteOutputs;
 use crate::bridge::socket_context::SocketContext;
 use crate::error::Error;
 use crate::zmtp::Frames;

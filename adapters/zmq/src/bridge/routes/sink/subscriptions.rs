@@ -8,9 +8,9 @@ use weida_engine::config::Limits;
 use weida_engine::{Route, TopicSyntax, WEIDA};
 
 use crate::bridge::config::settings::SinkRoute;
+use crate::bridge::framing::frames::FrameLayout;
+use crate::bridge::framing::topic::{PrefixCoverage, TopicEncoding, cover_prefix};
 use crate::bridge::metrics::RejectReason;
-use crate::bridge::routes::frames::FrameLayout;
-use crate::bridge::routes::topic::{PrefixCoverage, TopicEncoding, cover_prefix};
 
 /// Maximum number of filters requested from one source. Above it, the route's own filter is
 /// requested instead. A weida publisher accepts 256 filters per connection.
@@ -226,7 +226,7 @@ mod tests {
     use weida_engine::config::Count;
 
     use super::*;
-    use crate::bridge::routes::topic::{TopicSeparator, ZEROMQ};
+    use crate::bridge::framing::topic::{TopicSeparator, ZEROMQ};
 
     fn route(filter: &str, topic: &str) -> SinkRoute {
         let mut route = Route::new("out".into(), Template::parse(topic, &ZEROMQ).unwrap());

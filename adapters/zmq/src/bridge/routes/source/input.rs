@@ -14,15 +14,13 @@ use weida_engine::{
 };
 
 use crate::bridge::SocketPattern;
-use crate::bridge::config::settings::{SocketSettings, SourceRoute};
-use crate::bridge::routes::cbor::MAX_FRAMES;
-use crate::bridge::routes::frames::{FEED_HEADER, ParsedMessage, SHAPE_HEADER, Shape};
-use crate::bridge::socket_context::PeerSession;
+use crate::bridge::config::settings::{OVERHEAD_BYTES, SocketSettings, SourceRoute};
+use crate::bridge::framing::cbor::MAX_FRAMES;
+use crate::bridge::framing::frames::FEED_HEADER;
+use crate::bridge::framing::parsed::{ParsedMessage, SHAPE_HEADER, Shape};
+use crate::bridge::listener::client::PeerSession;
 use crate::core::has_prefix;
 
-/// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
-/// message that exceeds `max_message_bytes` by more than this.
-pub(crate) const OVERHEAD_BYTES: usize = 64 * 1024;
 /// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
 const COPY_THRESHOLD_BYTES: usize = 32 * 1024;
 

@@ -25,8 +25,8 @@ use weida_engine::{
 
 use super::input::RouteInput;
 use crate::bridge::config::OnError;
+use crate::bridge::framing::reply_envelope;
 use crate::bridge::metrics::RejectReason;
-use crate::bridge::routes::reply_envelope;
 use crate::bridge::socket_context::SocketContext;
 use crate::message::{Message, PeerInfo};
 use crate::zmtp::{Frames, SocketType};

@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use weida_protocol::local::ConnectionPreface;
 
+use super::recv::UnixRecv;
+use super::send::UnixSend;
+use super::stream_socket::StreamSocket;
 use super::{GroupRole, SocketGroup};
 use crate::exec::Exec;
 use crate::link::unix::connect;
-use crate::link::unix::recv::UnixRecv;
-use crate::link::unix::send::UnixSend;
 use crate::link::unix::socket::LazyUnixSocket;
-use crate::link::unix::stream_socket::StreamSocket;
 use crate::link::{CloseCause, OpenError};
 
 impl SocketGroup {

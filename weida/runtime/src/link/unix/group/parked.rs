@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use tokio::sync::OnceCell;
 use weida_protocol::local::ConnectionPreface;
 
+use super::send::UnixSend;
+use super::stream_socket::StreamSocket;
 use super::{GroupRole, SocketGroup};
 use crate::link::unix::connect;
-use crate::link::unix::send::UnixSend;
 use crate::link::unix::socket::LazyUnixSocket;
-use crate::link::unix::stream_socket::StreamSocket;
 
 impl SocketGroup {
     /// Takes the oldest connection that the peer has parked.

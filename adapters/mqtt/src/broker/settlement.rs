@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::SinkWaker;
+use super::waiting_sinks::SinkWaker;
 
 // Layout of `Settlement::state`: two 26-bit counters, then flags.
 const COUNT_MASK: u64 = (1 << 26) - 1;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use weida_engine::config::{Diagnostics, Section, list_help};
 use weida_engine::{Route, report};
 
-use super::{
+use super::client::binding::Binding;
+use super::client::topology::{Declarations, Topology};
+use super::config::{
     Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
     TopologyMode,
 };
-use crate::amqp091::client::topology::{Binding, Declarations, Topology};
 use crate::arguments::{Argument, StreamOffset};
 use crate::stream::STREAM_OFFSET;
 use crate::{Durability, check};

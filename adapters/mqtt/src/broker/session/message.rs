@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::broker::session::PayloadCharge;
+use super::PayloadCharge;
 use crate::codec::{Publish, TopicName};
 
 /// A published message. All subscribers' copies share one instance.

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes};
 use weida_protocol::local::{CHUNK_HEAD_LEN, ConnectionPreface, FIN, chunk_head, reset};
 
 use super::stream_socket::StreamSocket;
-use crate::link::halves::SendError;
+use crate::link::error::SendError;
 
 /// The send half of a stream on a Unix socket. It releases the socket as soon as the stream ends,
 /// so a retained receipt holds no resources.
@@ -41,7 +41,7 @@ const MAX_SLICES: usize = 4;
 
 impl UnixSend {
     /// Creates a stream that this side opens. The connection preface is sent with the first write.
-    pub(super) fn with_preface(
+    pub(in crate::link::unix) fn with_preface(
         stream: Arc<StreamSocket>,
         preface: &ConnectionPreface,
         awaits_server_close: bool,
@@ -56,7 +56,7 @@ impl UnixSend {
     }
 
     /// Creates a stream on a socket that the peer opened.
-    pub(super) fn accepted(stream: Arc<StreamSocket>) -> Self {
+    pub(in crate::link::unix) fn accepted(stream: Arc<StreamSocket>) -> Self {
         Self {
             stream: Some(stream),
             pending: Vec::new(),

@@ -21,7 +21,7 @@ impl SinkWaker {
         self.waker.register(waker);
     }
 
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.waker.wake();
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use weida_engine::ConnectionState;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
 
-use super::connection::{BrokerConnection, ClientError};
+use crate::amqp10::client::connection::{BrokerConnection, ClientError};
 use crate::amqp10::config::broker::Broker;
 use crate::amqp10::routes::client::{NodeReader, NodeWriter, ServeEnd};
 

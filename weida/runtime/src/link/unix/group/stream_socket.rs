@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
-use super::group::SocketGroup;
-use super::socket::LazyUnixSocket;
+use super::SocketGroup;
 use crate::link::CloseCause;
-use crate::link::halves::SendError;
+use crate::link::error::SendError;
+use crate::link::unix::socket::LazyUnixSocket;
 
 /// A socket shared by the two halves of one stream. Dropping the last half closes it and releases
 /// its share of the stream limit.
 pub(crate) struct StreamSocket {
-    pub(super) socket: LazyUnixSocket,
+    pub(in crate::link::unix) socket: LazyUnixSocket,
     group: SocketGroup,
     /// The result of the local send half, once it has ended.
     send_result: OnceLock<Result<(), SendError>>,
@@ -26,7 +26,7 @@ pub(crate) struct StreamSocket {
 
 impl StreamSocket {
     /// Wraps `socket` and registers it with `group`, which shuts it down on close.
-    pub(super) fn new(
+    pub(in crate::link::unix) fn new(
         socket: LazyUnixSocket,
         group: &SocketGroup,
         permit: Option<OwnedSemaphorePermit>,
@@ -42,23 +42,23 @@ impl StreamSocket {
         stream
     }
 
-    pub(super) fn group(&self) -> &SocketGroup {
+    pub(in crate::link::unix) fn group(&self) -> &SocketGroup {
         &self.group
     }
 
     /// Shuts the socket down, which wakes all readers and writers.
-    pub(super) fn shut_down(&self) {
+    pub(in crate::link::unix) fn shut_down(&self) {
         self.socket.shut_down();
     }
 
     /// Records the result of the send half and wakes the tasks that wait for its receipt.
-    pub(super) fn end(&self, result: &Result<(), SendError>) {
+    pub(in crate::link::unix) fn end(&self, result: &Result<(), SendError>) {
         self.send_result.get_or_init(|| result.clone());
         self.changed.notify_waiters();
     }
 
     /// Waits until the kernel has accepted all data of the send half, or the stream has failed.
-    pub(super) async fn acknowledged(self: Arc<Self>) -> Result<(), SendError> {
+    pub(in crate::link::unix) async fn acknowledged(self: Arc<Self>) -> Result<(), SendError> {
         let mut hung_up = pin!(wait_until_hung_up(&self));
         loop {
             let mut changed = pin!(self.changed.notified());
@@ -76,7 +76,7 @@ impl StreamSocket {
 
     /// Returns the error for a failed write. A client closes a socket to stop the stream, whereas a
     /// server closing it means that the connection is lost.
-    pub(super) fn write_error(&self) -> SendError {
+    pub(in crate::link::unix) fn write_error(&self) -> SendError {
         match self.group.close_cause() {
             Some(cause) => SendError::Lost(cause),
             None if self.group.is_server() => SendError::Stopped(weida_core::codes::CANCELED),
@@ -85,7 +85,7 @@ impl StreamSocket {
     }
 
     /// Returns the close cause for a failed read.
-    pub(super) fn read_close_cause(&self) -> CloseCause {
+    pub(in crate::link::unix) fn read_close_cause(&self) -> CloseCause {
         self.group.close_cause().unwrap_or(CloseCause::Peer(None))
     }
 }

@@ -19,13 +19,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
 
-use super::prefetch::{MessageLock, Prefetch};
-use super::replies::ReplySender;
-use super::source::NodeReader;
-use super::streams::StreamKind;
-use super::{ServeEnd, remove_commands};
+use super::NodeReader;
 use crate::amqp10::client::{BrokerConnection, ClientError};
 use crate::amqp10::codec::{DeliveryState, Message, Value};
+use crate::amqp10::routes::client::prefetch::{MessageLock, Prefetch};
+use crate::amqp10::routes::client::replies::ReplySender;
+use crate::amqp10::routes::client::streams::StreamKind;
+use crate::amqp10::routes::client::{ServeEnd, remove_commands};
 use crate::amqp10::routes::intake::decode;
 use crate::amqp10::routes::mapping::{
     JMS_REPLY_TO, ReplyTo, disposition, encode_message, rejected,

@@ -12,7 +12,7 @@ use weida_core::codes;
 use weida_protocol::local::{ChunkDecoder, ChunkEvent};
 
 use super::stream_socket::StreamSocket;
-use crate::link::halves::RecvError;
+use crate::link::error::RecvError;
 
 /// The receive half of a stream on a Unix socket.
 pub(crate) struct UnixRecv {
@@ -40,7 +40,7 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 impl UnixRecv {
     /// Wraps a stream that the peer opened, with the bytes that were read after its connection
     /// preface.
-    pub(super) fn accepted(stream: Arc<StreamSocket>, read_ahead: Bytes) -> Self {
+    pub(in crate::link::unix) fn accepted(stream: Arc<StreamSocket>, read_ahead: Bytes) -> Self {
         Self {
             stream: Some(stream),
             decoder: ChunkDecoder::new(),
@@ -53,7 +53,7 @@ impl UnixRecv {
     }
 
     /// Wraps the reply half of an exchange that this side opened.
-    pub(super) fn reply(stream: Arc<StreamSocket>) -> Self {
+    pub(in crate::link::unix) fn reply(stream: Arc<StreamSocket>) -> Self {
         Self {
             is_reply: true,
             ..Self::accepted(stream, Bytes::new())

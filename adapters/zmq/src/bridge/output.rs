@@ -12,9 +12,10 @@ use weida_engine::{
     Topic,
 };
 
-use crate::bridge::SocketPattern;
-use crate::bridge::config::settings::{SinkRoute, SocketSettings};
-use crate::bridge::routes::frames::{FrameLayout, Shape};
+use super::SocketPattern;
+use super::config::settings::{SinkRoute, SocketSettings};
+use super::framing::frames::FrameLayout;
+use super::framing::parsed::Shape;
 use crate::zmtp::Frames;
 
 /// The outputs that reloads have created, until the socket's task takes them.

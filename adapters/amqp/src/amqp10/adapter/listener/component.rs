@@ -11,8 +11,8 @@ use weida_engine::adapter::{
 use weida_engine::config::Bind;
 use weida_net::{PreparedTls, ServerTls};
 
-use super::listener::Amqp10Listener;
-use super::server::AccessHandle;
+use super::Amqp10Listener;
+use crate::amqp10::adapter::server::AccessHandle;
 use crate::amqp10::termini::TerminusRegistry;
 
 /// The handle to a running listener. New certificates, ACL rules and connection limits apply in

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_engine::{Envelope, Principal, Topic};
 
-use super::source::RouteSource;
+use super::RouteSource;
 use crate::broker::io::ClientEvent;
 use crate::broker::session::ConnectionHandle;
 use crate::codec::TopicName;

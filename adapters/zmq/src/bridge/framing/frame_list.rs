@@ -11,7 +11,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Envelope, Trace};
 
-use super::frames::{FrameError, ParsedMessage};
+use super::parsed::{FrameError, ParsedMessage};
 use crate::zmtp::Frames;
 
 /// A parsed list of frame templates.

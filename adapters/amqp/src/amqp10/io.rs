@@ -1,7 +1,10 @@
 //! A read buffer that adapts its size to the traffic. It stays small for a quiet peer, because
 //! received messages keep their whole buffer alive.
 
+use std::io;
+
 use bytes::BytesMut;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 const MIN_READ_BYTES: usize = 2 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
@@ -41,6 +44,22 @@ impl ReadBuffer {
         } else if count < self.read_size / 8 {
             self.read_size = (self.read_size / 2).max(MIN_READ_BYTES);
         }
+    }
+}
+
+/// Writes part of `out`, or flushes if `out` is empty.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
+    write: &mut W,
+    out: &mut BytesMut,
+) -> io::Result<usize> {
+    if out.is_empty() {
+        write.flush().await.map(|()| 0)
+    } else {
+        write.write_buf(out).await
     }
 }
 

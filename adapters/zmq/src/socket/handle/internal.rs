@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::handle::SocketHandle;
-use super::{DealerSocket, PairSocket};
+use super::SocketHandle;
 use crate::engine::auth::ZapResponse;
 use crate::engine::context::Context;
 use crate::error::Error;
 use crate::message::Message;
 use crate::monitor::{EventKind, MonitorEvent};
 use crate::options::SocketOptions;
+use crate::socket::{DealerSocket, PairSocket};
 use crate::zap::ZAP_ENDPOINT;
 
 /// Sends a request to the socket that is bound to `ZAP_ENDPOINT`, and returns its reply.
-pub(super) fn request_zap(context: Context, request: Message) -> ZapResponse {
+pub(crate) fn request_zap(context: Context, request: Message) -> ZapResponse {
     Box::pin(async move {
         let dealer = DealerSocket::new(&context)?;
         dealer.connect(ZAP_ENDPOINT)?;

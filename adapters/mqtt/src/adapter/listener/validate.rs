@@ -7,7 +7,7 @@ use weida_engine::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance
 use weida_engine::config::{Diagnostics, Section, format_size};
 use weida_engine::report;
 
-use super::MqttListener;
+use crate::adapter::MqttListener;
 use crate::config::{
     AuthMethod, DurableSessions, ListenerMqtt, ListenerSourceConfig, MAX_PAYLOAD_BYTES, QueueFull,
     SessionExpiry, SinkConfig, TopicFilter, WebSocket, filter,

@@ -1,0 +1,31 @@
+//! The binding of a queue to an exchange.
+
+use std::collections::BTreeMap;
+
+use crate::arguments::Argument;
+
+/// A binding of a queue to an exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    /// The exchange.
+    pub exchange: Box<str>,
+    /// The queue. An empty name refers to the queue that the channel declared last.
+    pub queue: Box<str>,
+    /// The binding key.
+    pub routing_key: Box<str>,
+    /// The arguments.
+    pub arguments: BTreeMap<String, Argument>,
+}
+
+impl Binding {
+    /// Creates a binding.
+    #[must_use]
+    pub fn new(exchange: &str, queue: &str, routing_key: &str) -> Self {
+        Self {
+            exchange: exchange.into(),
+            queue: queue.into(),
+            routing_key: routing_key.into(),
+            arguments: BTreeMap::new(),
+        }
+    }
+}

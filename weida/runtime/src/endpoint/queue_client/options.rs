@@ -1,0 +1,40 @@
+//! The options of a queue consumer.
+
+/// The settings of a [`QueueConsumer`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerOptions {
+    /// Maximum number of messages that the consumer holds unacknowledged. Defaults to 64. A lower
+    /// value spreads slow work more evenly among consumers, and 0 counts as 1.
+    pub prefetch: u32,
+    /// The topic filter; see [`Subscriber::subscribe`](crate::Subscriber::subscribe). Defaults to
+    /// the empty filter, which matches all messages.
+    pub filter: String,
+    /// The name of a durable subscription. If set, the dialed path is where a gateway registers
+    /// such subscriptions. The consumer then gets its own copy of each matching message, including
+    /// those sent while it is disconnected. This requires a client identity, because the
+    /// subscription belongs to its key.
+    pub durable_name: Option<String>,
+    /// The name of this worker among those that consume a queue with the same key, at most 128
+    /// bytes. When it connects, the queue closes an earlier connection with that key and name, and
+    /// redelivers its messages at once instead of after the idle timeout.
+    ///
+    /// On Linux, the default is the lowest slot that no running worker on this machine holds. A
+    /// restarted worker gets its old name only if no lower slot is free. Set a name if the number
+    /// of workers varies, or if one can restart elsewhere, such as in a new container. Of two
+    /// running workers with one name, only the later one gets messages.
+    pub instance: Option<String>,
+    /// Maximum payload size for [`QueueConsumer::recv`], in bytes. Defaults to 64 MiB.
+    pub max_message_bytes: usize,
+}
+
+impl Default for ConsumerOptions {
+    fn default() -> Self {
+        Self {
+            prefetch: 64,
+            filter: String::new(),
+            durable_name: None,
+            instance: None,
+            max_message_bytes: 64 << 20,
+        }
+    }
+}
